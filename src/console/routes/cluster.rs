@@ -6,7 +6,7 @@ use ringfort_http::route::Route;
 use ringfort_proto::access::scope::Need;
 
 pub(super) fn routes() -> Vec<Route> {
-    vec![
+    let mut routes = vec![
         Route::get(
             asset::PATH,
             Need::Nothing,
@@ -74,6 +74,13 @@ pub(super) fn routes() -> Vec<Route> {
             "Create a replacement's join command, shown only once",
             one::invite,
         ),
+    ];
+    routes.extend(ring_routes());
+    routes
+}
+
+fn ring_routes() -> Vec<Route> {
+    vec![
         Route::get(
             ring::RING_PATH,
             Need::Observe,

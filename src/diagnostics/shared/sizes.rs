@@ -117,27 +117,16 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
 
     let section_bytes_by_piece = section_bytes(sections);
     let mut pieces = BTreeMap::from(sizes_outside_sections.map(|(name, entries, bytes)| {
-        (
-            name,
-            PieceSize {
-                entries: entries as u64,
-                bytes: bytes + section_bytes_by_piece.get(name).unwrap_or(&0),
-            },
-        )
+        let bytes = bytes + section_bytes_by_piece.get(name).unwrap_or(&0);
+        let entries = entries as u64;
+        (name, PieceSize { entries, bytes })
     }));
 
     // All remaining bytes count as settings. They include the tags and lengths that frame the
     // sections.
-    let remaining_bytes =
-        encoded_size(state).saturating_sub(pieces.values().map(|size| size.bytes).sum());
+    let bytes = encoded_size(state).saturating_sub(pieces.values().map(|size| size.bytes).sum());
     let entries = ALWAYS_STORED_SETTINGS + sections.settings.len() as u64;
-    pieces.insert(
-        "settings",
-        PieceSize {
-            entries,
-            bytes: remaining_bytes,
-        },
-    );
+    pieces.insert("settings", PieceSize { entries, bytes });
     pieces
 }
 

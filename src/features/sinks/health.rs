@@ -73,6 +73,25 @@ fn parked_finding(backlog: &SinkBacklog, subject: Subject) -> Finding {
         .with_resources([ResourceKind::Sink.named(&backlog.sink)])
 }
 
+fn log_full_finding(
+    largest_backlog: &SinkBacklog,
+    log_bytes_max: u64,
+    subject: Subject,
+) -> Finding {
+    let cause = format!(
+        "The change logs have reached their limit of {} KiB; most changes wait for {}.",
+        log_bytes_max / 1024,
+        describe_sink(&largest_backlog.sink)
+    );
+    Finding::new(
+        Code::LogFull,
+        subject,
+        cause,
+        "Let the receiver catch up, raise `log_bytes_max`, or remove the sink.",
+    )
+    .with_resources([ResourceKind::Sink.named(&largest_backlog.sink)])
+}
+
 impl SinkService {
     /// Counts each sink's backlog in the partitions that this node delivers.
     pub(super) fn count_backlog(&self) -> NodeSinkStatus {
@@ -439,20 +458,11 @@ impl Subsystem for SinkService {
                 .iter()
                 .max_by_key(|backlog| backlog.waiting_count + backlog.parked_count)
                 .unwrap_or(first_backlog);
-            let cause = format!(
-                "The change logs have reached their limit of {} KiB; most changes wait for {}.",
-                status.log_bytes_max / 1024,
-                describe_sink(&largest_backlog.sink)
-            );
-            findings.push(
-                Finding::new(
-                    Code::LogFull,
-                    subject,
-                    cause,
-                    "Let the receiver catch up, raise `log_bytes_max`, or remove the sink.",
-                )
-                .with_resources([ResourceKind::Sink.named(&largest_backlog.sink)]),
-            );
+            findings.push(log_full_finding(
+                largest_backlog,
+                status.log_bytes_max,
+                subject,
+            ));
         }
         findings
     }

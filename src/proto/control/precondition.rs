@@ -106,7 +106,10 @@ impl State {
 
     /// The digest of the value that a command would replace. A missing value has a digest too.
     /// `None` if the command replaces no definition.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "`edited` names the others")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "`edited_resource` names the others"
+    )]
     pub(super) fn digest_of_replaced_value(&self, command: &Command) -> Option<u64> {
         Some(match command {
             // An edit of a user sends `SetGroups` and then `SetScopes`. Include the user's scopes

@@ -227,11 +227,8 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
         .root
         .drop_old_notes(&dedup_records, new_version.add_note_policy);
 
-    if record
-        .expiry
-        .and_then(|(_, expires_ms)| expires_ms)
-        .is_some_and(|expires_ms| expires_ms <= now_ms)
-    {
+    let expires_ms = record.expiry.and_then(|(_, expires_ms)| expires_ms);
+    if expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms) {
         record.root.clear(&write);
     }
     if let ReplaceScope::ReadContext(Some(read_context)) = &update.replace_scope {

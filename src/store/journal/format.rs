@@ -138,7 +138,7 @@ fn checked_len(len: usize) -> u32 {
     match u32::try_from(len) {
         Ok(len_u32) if len <= COMMIT_GROUP_BYTES_MAX + MERGED_RECORD_BYTES_MAX => len_u32,
         Ok(_) | Err(_) => {
-            unreachable!("a group of {len} bytes was gathered, more than GROUP_BYTES_MAX")
+            unreachable!("a group of {len} bytes was gathered, more than the limit")
         }
     }
 }
