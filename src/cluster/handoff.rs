@@ -237,7 +237,7 @@ impl Handoff {
             Some((_, duration)) if duration > HANDOFF_PAUSE_MAX => {
                 let hours = HANDOFF_PAUSE_MAX.as_secs() / 3600;
                 return Err(NodeError::Control(Refused::from(OutOfRange {
-                    field: "the time that handoff is paused, in seconds,",
+                    field: "the time that handoff is paused, in seconds,".into(),
                     given: duration.as_secs(),
                     range: format!("at most {hours} h"),
                 })));

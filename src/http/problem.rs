@@ -318,7 +318,7 @@ fn invalid_field(error: &NodeError) -> Option<&str> {
     };
 
     match refusal {
-        Refused::OutOfRange(range) => Some(range.field),
+        Refused::OutOfRange(range) => Some(&range.field),
         Refused::BadName(_)
         | Refused::NameTaken { .. }
         | Refused::Task(TaskError::ProgramNameTaken(_)) => Some("name"),

@@ -1,10 +1,12 @@
 //! Why a control command (a change of the cluster's replicated metadata) was refused. Most refusals
 //! have a machine-readable [`Reason`] and a human-readable message.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ring::transition;
-use crate::kv::bucket::{OutOfRange, Word, word};
+use crate::kv::bucket::OutOfRange;
 use crate::tasks::TaskError;
 use ringfort_base::id::NodeId;
 
@@ -15,14 +17,12 @@ pub enum Refused {
     #[error("there is no {what} `{name}`")]
     NotFound {
         /// The kind of resource, such as `bucket`.
-        #[serde(deserialize_with = "word")]
-        what: Word,
+        what: Cow<'static, str>,
         name: String,
     },
     #[error("there is already a {what} `{name}`")]
     NameTaken {
-        #[serde(deserialize_with = "word")]
-        what: Word,
+        what: Cow<'static, str>,
         name: String,
     },
     #[error(transparent)]
@@ -36,8 +36,7 @@ pub enum Refused {
     #[error("there are {max} {what} already, which is the most; remove one first")]
     LimitReached {
         /// The kind of resource in the plural, such as `buckets`.
-        #[serde(deserialize_with = "word")]
-        what: Word,
+        what: Cow<'static, str>,
         max: usize,
     },
     /// The cluster is already bootstrapped.
@@ -134,10 +133,10 @@ pub enum Reason {
 }
 
 impl Refused {
-    pub(crate) fn not_found(resource_kind: Word, name: impl Into<String>) -> Self {
+    pub(crate) fn not_found(resource_kind: &'static str, name: impl Into<String>) -> Self {
         let name = name.into();
         Self::NotFound {
-            what: resource_kind,
+            what: resource_kind.into(),
             name,
         }
     }

@@ -1,6 +1,7 @@
 //! [`NodeError`] explains why a node refuses a request. Errors have separate variants if callers
 //! must react to them differently. Each message states whether anything was changed.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use crate::share_owner::ShareOwner;
@@ -236,7 +237,10 @@ pub enum NodeError {
     #[error("the list or search could not be completed within {} s; nothing was changed; try again", budget.as_secs())]
     TooSlow { budget: Duration },
     #[error("there is no {what} `{name}`; nothing was changed")]
-    NotFound { what: &'static str, name: String },
+    NotFound {
+        what: Cow<'static, str>,
+        name: String,
+    },
     /// A request to another node got no usable response.
     #[error(
         "{machine} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)"
@@ -284,7 +288,10 @@ impl NodeError {
 
     pub fn not_found(what: &'static str, name: impl std::fmt::Display) -> Self {
         let name = name.to_string();
-        Self::NotFound { what, name }
+        Self::NotFound {
+            what: what.into(),
+            name,
+        }
     }
 
     /// A request that conflicts with the current state.
@@ -459,10 +466,9 @@ impl From<StoreError> for NodeError {
 impl From<ProposeError> for NodeError {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::Refused(Refused::NotFound {
-                what: "bucket",
-                name,
-            }) => Self::NoSuchBucket { name },
+            ProposeError::Refused(Refused::NotFound { what, name }) if what == "bucket" => {
+                Self::NoSuchBucket { name }
+            }
             ProposeError::Refused(Refused::NotFound { what, name }) => {
                 Self::NotFound { what, name }
             }

@@ -113,7 +113,7 @@ fn find_user(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
         .users()
         .into_iter()
         .find(|user| user.name == name);
-    user.ok_or_else(|| NodeError::NotFound { what: "user", name }.into())
+    user.ok_or_else(|| NodeError::not_found("user", name).into())
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {

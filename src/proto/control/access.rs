@@ -123,13 +123,13 @@ impl State {
             .any(|existing| existing.name == token.name)
         {
             return Err(Refused::NameTaken {
-                what: "token",
+                what: "token".into(),
                 name: token.name,
             });
         }
         if self.tokens.len() >= TOKENS_MAX {
             return Err(Refused::LimitReached {
-                what: "tokens",
+                what: "tokens".into(),
                 max: TOKENS_MAX,
             });
         }
@@ -145,7 +145,7 @@ impl State {
         check_name(&name)?;
         if !self.users.contains_key(&name) && self.users.len() >= USERS_MAX {
             return Err(Refused::LimitReached {
-                what: "users",
+                what: "users".into(),
                 max: USERS_MAX,
             });
         }

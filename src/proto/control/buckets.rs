@@ -105,7 +105,7 @@ impl State {
 
         if self.user_buckets().count() >= BUCKETS_MAX {
             return Err(Refused::LimitReached {
-                what: "buckets",
+                what: "buckets".into(),
                 max: BUCKETS_MAX,
             });
         }

@@ -240,7 +240,7 @@ impl State {
         if synced_lists.len() > 2 * PARTITIONS {
             let range = format!("at most {}: two lists for each partition", 2 * PARTITIONS);
             return Err(OutOfRange {
-                field: "the number of lists in a report",
+                field: "the number of lists in a report".into(),
                 given: synced_lists.len() as u64,
                 range,
             }

@@ -356,7 +356,7 @@ impl State {
         if ttl_ms == 0 || ttl_ms > time::millis(INVITE_TTL_MAX) {
             let range = format!("at most {} h", INVITE_TTL_MAX.as_secs() / 3600);
             return Err(OutOfRange {
-                field: "the time that an invite holds, in milliseconds,",
+                field: "the time that an invite holds, in milliseconds,".into(),
                 given: ttl_ms,
                 range,
             }
@@ -371,13 +371,13 @@ impl State {
             .any(|invite| invite.secret_hash == secret_hash)
         {
             return Err(Refused::NameTaken {
-                what: "invite",
+                what: "invite".into(),
                 name: "with this secret".to_owned(),
             });
         }
         if self.invites.len() >= INVITES_MAX {
             return Err(Refused::LimitReached {
-                what: "invites",
+                what: "invites".into(),
                 max: INVITES_MAX,
             });
         }
@@ -455,7 +455,7 @@ impl State {
 
         if self.current_members().count() >= NODES_MAX || self.next_node_id == u64::MAX {
             return Err(Refused::LimitReached {
-                what: "nodes",
+                what: "nodes".into(),
                 max: NODES_MAX,
             });
         }
@@ -598,7 +598,7 @@ impl State {
         let mut members = self.current_members();
         if members.any(|(node, member)| Some(node) != renamed_node && member.name == name) {
             return Err(Refused::NameTaken {
-                what: "machine",
+                what: "machine".into(),
                 name: name.to_owned(),
             });
         }
@@ -627,7 +627,7 @@ fn check_weight(weight: u32) -> Result<(), Refused> {
     if weight > NODE_WEIGHT_MAX {
         let range = format!("0 to {NODE_WEIGHT_MAX}");
         return Err(OutOfRange {
-            field: "weight",
+            field: "weight".into(),
             given: weight.into(),
             range,
         }

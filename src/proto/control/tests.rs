@@ -408,7 +408,7 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
         ([Scope::Data].as_slice(), 7)
     );
     let user_not_found = || Refused::NotFound {
-        what: "user",
+        what: "user".into(),
         name: name(),
     };
     assert_eq!(state.apply(sign_in(2)), Err(user_not_found()));

@@ -2,7 +2,9 @@
 //! the flag bits in its id.
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize};
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
@@ -167,45 +169,10 @@ impl Default for Definition {
     }
 }
 
-/// A fixed term in an error message, such as a field's name. The error can be sent between nodes.
-pub type Word = &'static str;
-
-/// All possible values of a [`Word`]. A `&'static str` cannot be deserialized, so [`word`] replaces
-/// a received string with the equal entry of this list.
-const WORDS: [&str; 17] = [
-    "bucket",
-    "buckets",
-    "invite",
-    "invites",
-    "machine",
-    "n",
-    "nodes",
-    "r",
-    "the number of lists in a report",
-    "the time that an invite holds, in milliseconds,",
-    "token",
-    "tokens",
-    "ttl",
-    "user",
-    "users",
-    "w",
-    "weight",
-];
-
-/// Deserializes a [`Word`]. A string that is not in `WORDS` becomes the placeholder "thing".
-pub fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Word, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    Ok(WORDS
-        .into_iter()
-        .find(|word| *word == text)
-        .unwrap_or("thing"))
-}
-
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{field} is {given}; it must be {range}")]
 pub struct OutOfRange {
-    #[serde(deserialize_with = "word")]
-    pub field: Word,
+    pub field: Cow<'static, str>,
     /// The rejected value.
     pub given: u64,
     pub range: String,
@@ -213,13 +180,13 @@ pub struct OutOfRange {
 
 impl Definition {
     pub fn check(&self) -> Result<(), OutOfRange> {
-        let check_range = |field, value: u8, max: u8| {
+        let check_range = |field: &'static str, value: u8, max: u8| {
             let range = format!("1 to {max}");
             if (1..=max).contains(&value) {
                 Ok(())
             } else {
                 Err(OutOfRange {
-                    field,
+                    field: field.into(),
                     given: value.into(),
                     range,
                 })
@@ -231,7 +198,7 @@ impl Definition {
         check_range("w", self.w, self.n)?;
         match self.ttl_ms {
             Some(value) if value == 0 || value > TTL_MS_MAX => Err(OutOfRange {
-                field: "ttl",
+                field: "ttl".into(),
                 given: value,
                 range: "between 1ms and 3660d".to_owned(),
             }),

@@ -98,7 +98,7 @@ impl Access {
             let mut links = self.sign_in_links.lock();
             if links.0.len() >= SIGN_IN_LINKS_MAX {
                 let limit_error = Refused::LimitReached {
-                    what: "sign-in links waiting to be used",
+                    what: "sign-in links waiting to be used".into(),
                     max: SIGN_IN_LINKS_MAX,
                 };
                 return Err(NodeError::Control(limit_error));

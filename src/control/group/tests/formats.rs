@@ -183,7 +183,7 @@ fn a_request_and_its_response_match_their_golden_bytes() {
         request,
     };
     let refused = Refused::NotFound {
-        what: "token",
+        what: "token".into(),
         name: "7".into(),
     };
     let response_frame = ResponseFrame {

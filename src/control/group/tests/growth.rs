@@ -66,7 +66,7 @@ async fn a_single_node_grows_to_three_that_accept_commands_and_survive_a_restart
             2 + usize::try_from(node).unwrap()
         );
         let not_found = Refused::NotFound {
-            what: "bucket",
+            what: "bucket".into(),
             name: "none".into(),
         };
         assert_eq!(
