@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::http::{Response, Version};
+use axum::http::{Response, StatusCode, Version};
 use axum::response::IntoResponse;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
@@ -37,11 +37,12 @@ pub struct ResponseBody {
 }
 
 /// Reserves memory for a response and wraps its body. If no memory becomes available in time,
-/// replaces the response with a 503.
+/// replaces the response with an error. `is_read` is whether the request's method is safe.
 pub async fn wrap_response(
     connections: &ConnectionTable,
     open_request: OpenRequest,
     version: Version,
+    is_read: bool,
     response: Response<Body>,
 ) -> Response<ResponseBody> {
     let max_chunk_bytes = if version == Version::HTTP_2 {
@@ -69,7 +70,7 @@ pub async fn wrap_response(
         share_charge = response.extensions_mut().remove::<ResponseCharge>();
         memory_permit = Box::pin(connections.reserve_response_memory(body_bytes)).await;
         if memory_permit.is_none() {
-            response = busy_response();
+            response = out_of_memory_problem(is_read).into_response();
         }
     }
 
@@ -83,10 +84,14 @@ pub async fn wrap_response(
     })
 }
 
-fn busy_response() -> Response<Body> {
-    // A 503 tells the client that nothing was changed. That is true here, because only reads have
-    // responses large enough to need a memory permit.
-    Problem::from(NodeError::Busy).into_response()
+fn out_of_memory_problem(is_read: bool) -> Problem {
+    if is_read {
+        return NodeError::Busy.into();
+    }
+
+    // A 503 would tell the client that nothing was changed, but the handler has already run.
+    let detail = "the request was handled, but this node has no memory left for its response; it may have taken effect";
+    Problem::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", detail).with_outcome("unknown")
 }
 
 impl HttpBody for ResponseBody {

@@ -299,7 +299,10 @@ impl ConnectionTable {
 mod tests {
     use std::net::IpAddr;
 
+    use axum::http::{Response, Version};
+
     use super::{ConnectionTable, RESPONSE_BYTES_IN_FLIGHT_MAX, SourceAddress};
+    use crate::answer::wrap_response;
     use ringfort_base::limits::CONNECTIONS_PER_ADDRESS_DEFAULT;
 
     fn address(text: &str) -> IpAddr {
@@ -401,5 +404,24 @@ mod tests {
         let ((), memory) = tokio::join!(release_on_eviction, table.reserve_response_memory(20_000));
         assert!(memory.is_some());
         assert!(!healthy_slot.connection.is_evicted());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_whose_response_gets_no_memory_is_not_reported_as_failed() {
+        let table = ConnectionTable::new(super::ConnectionLimits::with_total(20));
+        let slot = table.admit(address("127.0.0.1")).await.unwrap();
+        let _all_memory = table
+            .reserve_response_memory(RESPONSE_BYTES_IN_FLIGHT_MAX)
+            .await
+            .unwrap();
+
+        for (is_read, expected_status) in [(true, 503), (false, 504)] {
+            let large_response = Response::new(vec![0; 100_000].into());
+            let request = slot.connection.begin_request();
+            let response =
+                wrap_response(&table, request, Version::HTTP_11, is_read, large_response).await;
+
+            assert_eq!(response.status(), expected_status);
+        }
     }
 }

@@ -55,6 +55,7 @@ impl ConnectionContext {
 
         let open_request = self.connection.begin_request();
         let version = request.version();
+        let is_read = request.method().is_safe();
         let peer = self.peer;
         request.extensions_mut().insert(peer);
         let routes = Arc::clone(&self.routes);
@@ -77,10 +78,10 @@ impl ConnectionContext {
                     .await,
             );
 
-            // `wrap_response` may replace the response with a 503, so the headers are added only
+            // `wrap_response` may replace the response, so the headers are added only
             // afterwards.
             let mut response =
-                answer::wrap_response(&connections, open_request, version, response).await;
+                answer::wrap_response(&connections, open_request, version, is_read, response).await;
             if let Some(cors_origin) = cors_origin {
                 cors::add_allow_headers(response.headers_mut(), cors_origin);
             }
