@@ -410,6 +410,16 @@ impl UnidentifiedCaller {
         lane: Lane,
         incarnation: Option<Incarnation>,
     ) -> Result<Admission, Rejection> {
+        let source = SeenAddress::Source(self.from.ip());
+        let admit = |peer: Arc<_>| match shared.admit_incarnation(&peer, incarnation, source) {
+            Ok(()) => Ok(Admission::Peer(peer, lane, incarnation)),
+            Err(error) => Err((
+                TransportEvent::EarlierIncarnation,
+                RefusalReason::DuplicateNodeId,
+                error.to_string(),
+            )),
+        };
+
         match shared.peer(node) {
             Some(peer) if lane != Lane::Control && !peer.is_member.load(Ordering::Relaxed) => {
                 Err(non_member_rejection(node))
@@ -419,20 +429,7 @@ impl UnidentifiedCaller {
                 RefusalReason::Busy,
                 "cut".to_owned(),
             )),
-            Some(peer) => {
-                match shared.admit_incarnation(
-                    &peer,
-                    incarnation,
-                    SeenAddress::Source(self.from.ip()),
-                ) {
-                    Ok(()) => Ok(Admission::Peer(peer, lane, incarnation)),
-                    Err(error) => Err((
-                        TransportEvent::EarlierIncarnation,
-                        RefusalReason::DuplicateNodeId,
-                        error.to_string(),
-                    )),
-                }
-            }
+            Some(peer) => admit(peer),
             None if let Some(removal_reason) = shared.inbox.removal_reason(node) => Err((
                 TransportEvent::NotAdmitted,
                 RefusalReason::Removed,
@@ -442,7 +439,7 @@ impl UnidentifiedCaller {
             // of the list arrive on the control (Raft) lane, so admit the caller on that lane only.
             None if lane == Lane::Control && shared.inbox.may_use_control_lane(node) => {
                 match shared.add_non_member(node) {
-                    Some(peer) => Ok(Admission::Peer(peer, lane, incarnation)),
+                    Some(peer) => admit(peer),
                     None => Err((
                         TransportEvent::NotAdmitted,
                         RefusalReason::Busy,

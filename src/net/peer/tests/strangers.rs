@@ -656,6 +656,29 @@ async fn a_node_missing_from_the_member_list_may_use_only_the_control_lane() {
 }
 
 #[tokio::test]
+async fn the_first_control_connection_of_an_unlisted_node_is_served() {
+    let (node1, _node2, authority, _) = connected_pair_with_third_identity().await;
+    let hello = Hello {
+        versions: SUPPORTED_VERSIONS,
+        purpose: Purpose::Lane(Lane::Control),
+        incarnation: Some(wire::hello::Incarnation {
+            number: 1,
+            tie_breaker: 1,
+        }),
+    };
+    let opening_bytes = [
+        wire::encode(FrameKind::Hello, 0, &hello.encode()).unwrap(),
+        encode_frame(FrameKind::Request, b"ab"),
+    ]
+    .concat();
+
+    let response_bytes =
+        send_raw(&node1, Some(&authority.issue_identity(100)), &opening_bytes).await;
+
+    assert_eq!(decode_frames(&response_bytes).last().unwrap().body, b"ba");
+}
+
+#[tokio::test]
 async fn a_guest_may_send_one_request() {
     let (node1, node2, authority, _) = connected_pair_with_third_identity().await;
     let address = node1.address();
