@@ -516,13 +516,14 @@ fn describe_change(name: &str, old_server: Option<&Server>, new_server: &Server)
             ""
         };
 
-    let secret_change = match (
-        old_server.and_then(|old_server| old_server.secret.as_ref()),
-        &new_server.secret,
-    ) {
-        (_, Some(_)) => ", and its secret",
-        (Some(_), None) => ", and removes its secret",
-        (None, None) => "",
+    // A missing secret keeps the stored secret if the URL is unchanged. An empty secret removes it.
+    let had_secret = old_server.is_some_and(|old_server| old_server.secret.is_some());
+    let has_same_url = old_server.is_some_and(|old_server| old_server.url == new_server.url);
+    let secret_change = match &new_server.secret {
+        Some(secret) if !secret.reveal().is_empty() => ", and its secret",
+        None if has_same_url => "",
+        Some(_) | None if had_secret => ", and removes its secret",
+        Some(_) | None => "",
     };
     format!(
         "sets the app's server `{name}` to {}{redacted_path}{path_change}{secret_change}",
@@ -588,6 +589,18 @@ mod tests {
                 &server("https://erp.example/", None)
             ),
             "sets the app's server `erp` to https://erp.example (the path changes), and removes its secret"
+        );
+
+        let change_secret = |secret| {
+            super::describe_change("erp", Some(&old_server), &server(&old_server.url, secret))
+        };
+        assert_eq!(
+            change_secret(None),
+            "sets the app's server `erp` to https://erp.example/…"
+        );
+        assert_eq!(
+            change_secret(Some("")),
+            "sets the app's server `erp` to https://erp.example/…, and removes its secret"
         );
     }
 }
