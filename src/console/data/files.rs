@@ -224,6 +224,10 @@ pub async fn delete(
         if_absent: false,
     };
     let file = node.files.bucket(&bucket).await?.file(key.clone());
+    let old_version = node
+        .file_changes
+        .version_before_change(&context.caller, &file)
+        .await;
     let delete_result = node.files.delete(&file, precondition, None).await;
     delete_result.map_err(|error| {
         data::explain_conflict(
@@ -232,6 +236,9 @@ pub async fn delete(
         )
     })?;
 
+    node.file_changes
+        .record(&context.caller, &file, old_version, None)
+        .await;
     node.control
         .audit_manual_edit(&context.caller, ManualEditKind::DeleteFile, &bucket, &key)
         .await;
