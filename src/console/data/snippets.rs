@@ -86,9 +86,12 @@ impl KeyUrl {
             host_and_port,
         } = self;
         let program = if self.is_short() {
-            program
-                .replace(PLACEHOLDER_URL, &format!("{origin}{path}"))
-                .replace(PLACEHOLDER_PATH, path)
+            // Replace the path only outside the URLs. The real URL may contain the placeholder path.
+            let text_between_urls: Vec<_> = program
+                .split(PLACEHOLDER_URL)
+                .map(|text| text.replace(PLACEHOLDER_PATH, path))
+                .collect();
+            text_between_urls.join(&format!("{origin}{path}"))
         } else {
             let path_expression = format!("{read_url_expression}.replacen(\"{origin}\", \"\", 1)");
             program
@@ -291,6 +294,13 @@ mod tests {
                     assert!(!program.contains("/kv/"), "{program}");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn a_key_that_resembles_the_placeholder_is_inserted_once() {
+        for snippet in for_key("https://store.example", "bucket", b"key1").programs {
+            assert!(!snippet.write.contains("key11"), "{}", snippet.write);
         }
     }
 }
