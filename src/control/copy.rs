@@ -120,11 +120,14 @@ impl CopyWriter {
                 .retry_at
                 .is_some_and(|retry_at| time::mono() >= retry_at)
         {
+            let pending_write = self.start_write(view);
             *progress = CopyProgress {
                 written_view: view.clone(),
                 is_write_requested: false,
-                retry_at: None,
-                pending_write: self.start_write(view),
+                retry_at: pending_write
+                    .is_none()
+                    .then(|| time::mono() + WRITE_RETRY_DELAY),
+                pending_write,
             };
         }
     }
