@@ -477,12 +477,10 @@ mod tests {
                 "its last error: ERROR the journal failed",
             ),
         ];
-        for (wait_status, killed_by_watchdog, oom_kill_with_limit, context, kind, expected_text) in
-            cases
-        {
+        for (wait_status, killed_by_watchdog, oom_kill, context, kind, expected_text) in cases {
             let mut details = details_after_exit(wait_status, context);
             details.killed_by_watchdog = killed_by_watchdog;
-            details.oom_kill_with_limit = oom_kill_with_limit;
+            details.oom_kill_with_limit = oom_kill;
             let (actual_kind, reason) = details.classify();
             assert_eq!(actual_kind, kind, "{wait_status}: {reason}");
             assert!(reason.contains(expected_text), "{wait_status}: {reason}");
