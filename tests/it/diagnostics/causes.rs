@@ -259,6 +259,32 @@ async fn an_operators_upload_alters_a_bucket_only_if_it_replaces_a_file() {
 }
 
 #[tokio::test]
+async fn a_file_that_is_deleted_in_the_console_is_in_the_timeline() {
+    let (_vendor, _node, owner) = start_app(SETUP, CODE).await;
+    let file = call(&owner, "PUT", "/v1/files/firmware/image", &[], "first")
+        .await
+        .json();
+
+    let form = format!("sha256={}", file["sha256"].as_str().unwrap());
+    let reply = call(
+        &owner,
+        "POST",
+        "/data/firmware/delete-file?k=image",
+        &[FORM],
+        form,
+    )
+    .await;
+    assert_eq!(reply.status, 303, "{reply:?}");
+
+    let entry = "deletes a file of 5 B in bucket `firmware`";
+    eventually(entry, async || {
+        let timeline = get(&owner, "timeline").await;
+        timeline.to_string().contains(entry).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn the_share_of_refused_requests_counts_the_calls_of_the_app() {
     let (vendor, node, owner) = start_app(
         SETUP,
