@@ -60,12 +60,13 @@ use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
 /// The timeout for each of the final writes at shutdown, so that a hung disk cannot block the
-/// shutdown. These writes save the node's stop event and the repeat counts of crash reports.
+/// shutdown. These writes save the node's stop event, and how often each reported crash has
+/// recurred.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping worker process waits for its blocking threads. Abandoning them is safe,
-/// because the store is already closed. A remaining thread only waits for a mail relay or for the
-/// vendor's server, which may take an hour.
+/// because the store is already closed. Any thread that still runs is waiting for a mail relay or
+/// for the vendor's server, and that wait can last an hour.
 const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command line and returns the exit status.
@@ -467,7 +468,8 @@ async fn serve(
     let peers = transport.peers.clone();
     let ((reloader, listeners), membership_task) = if migrate::is_pending(&node.control.state()) {
         // The cluster's format level (the version of its data formats) must be raised before this
-        // node can serve. The client ports stay closed until then, so clients try another machine.
+        // node can serve. The client ports stay closed until then, so that clients try another
+        // node.
         let membership_task = start_membership_tasks(&node, transport, declaration);
         let early_exit = tokio::select! {
             raise_result = ringfort_node::migrate::raise_format_level(&node) => {
@@ -493,8 +495,8 @@ async fn serve(
     };
 
     supervisor::service::notify_ready();
-    // Log the claim code, with which the operator creates the first user. Skip this under
-    // `ringfort dev`, which sets this variable and creates the user itself.
+    // Log the claim code, with which the operator creates the first user. `ringfort dev` creates
+    // that user itself, and is recognized by `DIE_WITH_ENV_VAR`.
     if std::env::var_os(supervisor::DIE_WITH_ENV_VAR).is_none() {
         node.access.log_claim_code();
     }

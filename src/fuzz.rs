@@ -294,7 +294,7 @@ pub fn records(bytes: &[u8]) {
 }
 
 /// Parses the bytes as the settings of a fleet (a group of devices): as public keys, and as an
-/// access pattern such as `config/{id}/`. Both must survive a round trip.
+/// access pattern such as `config/{id}/`. The keys and the pattern must survive a round trip.
 pub fn fleets(bytes: &[u8]) {
     for key in keys::parse_public_keys(bytes).unwrap_or_default() {
         assert!(
@@ -465,8 +465,8 @@ pub fn framing(bytes: &[u8]) {
         count_changed_bytes(&inspected_at_once) <= 1
             && count_changed_bytes(&inspected_bytewise) <= 1
     );
-    // The checker writes a NUL byte, which changes nothing if the byte was already NUL. The counts
-    // are therefore comparable only for input without NULs.
+    // The checker overwrites a byte with NUL, which goes uncounted if that byte was already NUL. So
+    // the two counts are compared only for input without NULs.
     assert!(
         bytes.contains(&0)
             || count_changed_bytes(&inspected_at_once) == count_changed_bytes(&inspected_bytewise)
@@ -480,8 +480,8 @@ pub fn import_csv(bytes: &[u8]) {
     import::fuzz_workbook_parts(bytes);
 }
 
-/// Imports the bytes as an NDJSON file in two ways: with each key taken from the row's fields, and
-/// as a file that Ringfort exported.
+/// Imports the bytes as an NDJSON file in two ways: as arbitrary rows whose fields supply the keys,
+/// and as a file that Ringfort exported.
 pub fn import_ndjson(bytes: &[u8]) {
     import::fuzz_rows(bytes, Format::Ndjson, Some("id"));
     import::fuzz_rows(bytes, Format::Ndjson, Some("rows[].id,:row"));

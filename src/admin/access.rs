@@ -1,7 +1,7 @@
-//! Access control identifies callers and manages tokens and users. An API token has 256 random bits
-//! and is stored as its SHA-256. Passwords are stored as argon2id hashes. A scope is a named set of
-//! permissions, and only `proto::access::scope` defines what each scope allows.
-//! [`crate::access::session`] signs people in.
+//! Identifies callers, and manages tokens and users. An API token has 256 random bits and is stored
+//! as its SHA-256. Passwords are stored as argon2id hashes. A scope is a named set of permissions,
+//! and only `proto::access::scope` defines what each scope allows. [`crate::access::session`] signs
+//! people in.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -150,8 +150,8 @@ impl Access {
         rights: Rights,
         ttl_ms: Option<u64>,
     ) -> Result<(u64, Redacted<String>), NodeError> {
-        // Check the name here, not in the Raft state machine. The state machine must still accept
-        // numeric names when it replays old log entries.
+        // Check the name here, not in the Raft state machine. Old log entries may hold numeric
+        // names, and the state machine must still accept them on replay.
         if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
             let reason = "a token's name is more than a number, as each token has a number too";
             return Err(NodeError::Control(Refused::BadName(reason.to_owned())));

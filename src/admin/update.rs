@@ -53,7 +53,7 @@ mod program;
 mod slot_digest;
 pub mod view;
 
-/// Names the failed activity in error messages.
+/// The operation that error messages name when receiving a release fails.
 const RECEIVE_ACTIVITY: &str = "receiving a release";
 
 /// An operator's command for the current upgrade.
@@ -274,9 +274,9 @@ impl UpgradeService {
         Ok(self.view())
     }
 
-    /// Records a verified release as pending, without starting its rollout. An operator starts the
-    /// rollout with `ringfort update resume`. Records nothing if this release is already being
-    /// rolled out.
+    /// Marks a verified release as pending, by writing an audit entry. Does not start its rollout.
+    /// An operator starts the rollout with `ringfort update resume`. Records nothing if this
+    /// release is already being rolled out.
     pub async fn hold_for_confirmation(
         &self,
         caller: &Caller,
@@ -420,7 +420,8 @@ impl UpgradeService {
     /// version, or the reason why the file is refused.
     ///
     /// `offered_file` is the size and digest of a file that is about to be offered to the cluster
-    /// for a rollout. It is `None` if the cluster has already accepted the file.
+    /// for a rollout. It is `None` for a file that was copied from a peer, whose rollout has
+    /// already begun.
     async fn unpack_into_slot(
         &self,
         expected_release: Option<String>,

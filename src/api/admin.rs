@@ -106,7 +106,8 @@ pub struct CreatedToken {
     pub id: u64,
     pub name: String,
     pub scopes: Vec<Scope>,
-    /// The buckets and key prefixes that the token is limited to. Empty if it has no such limit.
+    /// The parts of the data that the token is limited to, such as buckets and key prefixes. Empty
+    /// if it has no such limit.
     #[serde(default)]
     #[serde(rename = "only")]
     pub areas: Vec<String>,
@@ -449,7 +450,8 @@ pub async fn create_sign_in_link(
     Ok((StatusCode::CREATED, Json(response)))
 }
 
-/// Chooses the origin of a sign-in link. A configured `console_url` takes precedence.
+/// Chooses the URL origin (scheme, host and port) of a sign-in link. A configured `console_url`
+/// takes precedence.
 fn sign_in_origin(node: &Node, request_origin: String) -> String {
     if let Some(console_url) = node.configuration.current().web.console_url.clone() {
         return console_url;

@@ -109,8 +109,8 @@ pub struct RestoreRequest {
     /// If the bucket exists, replace its content.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
-    /// Let the restored cluster replace the original at once. By default, it starts as an isolated
-    /// copy that contacts no external server.
+    /// Let the restored cluster replace the original at once. By default, the restored cluster
+    /// starts as an isolated copy that contacts no external server.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub promote: bool,
     /// The buckets to restore empty, without their values.

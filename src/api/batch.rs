@@ -47,8 +47,8 @@ use ringfort_runtime::telemetry::Operation;
 /// The maximum size of a batch request's body. Five maximum-size values fit, including their base64
 /// and JSON overhead.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The maximum total size of the values in one batch response. Without a limit, a thousand
-/// maximum-size values would take gigabytes.
+/// The maximum total size of the values in one batch response. Without a limit, a response with a
+/// thousand maximum-size values would need gigabytes of memory.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most operations in one batch.
 pub(crate) const BATCH_OPS_MAX: usize = 1000;
@@ -300,7 +300,8 @@ pub async fn run_batch(
         .map_err(|reason| gate::device_refusal(&node, reason))?;
 
     // The deployed JavaScript app may send a batch while it processes a queue job. In that case,
-    // add the size of the batch's writes to the job's total.
+    // add the size of the batch's writes to the job's byte count. That count is later charged to
+    // the write quota of the device that enqueued the job.
     if let Some(job) = parts.extensions.get::<Arc<JobRun>>() {
         let write_bytes: usize = ops
             .iter()
@@ -331,8 +332,9 @@ pub async fn run_batch(
         ops.len()
     });
 
-    // Two operations may write the same key, so each gets its own idempotency key: the request's
-    // key plus the operation's index.
+    // Give each operation its own idempotency key: the request's idempotency key plus the
+    // operation's index. With a shared one, a second write to the same key would look like a retry
+    // of the first.
     let idempotency_key_of = |index: usize| {
         request_idempotency_key
             .as_ref()
@@ -506,8 +508,9 @@ async fn read(
     }
 }
 
-/// The most concurrent reads in one batch from a device. [`ResponseBudget`] alone cannot bound the
-/// memory of reads: each read buffers its value from several replicas before the budget is charged.
+/// The most concurrent reads in one batch from a caller with a resource quota (`Caller::share`),
+/// such as a device. [`ResponseBudget`] alone cannot bound the memory of reads: each read buffers
+/// its value from several replicas before the budget is charged.
 const DEVICE_CONCURRENT_READS_MAX: usize = 8;
 
 /// Limits the total size of the values in one response. A caller may also have a share, which is a
@@ -519,7 +522,7 @@ struct ResponseBudget {
 }
 
 impl ResponseBudget {
-    /// Deducts `bytes`, or fails if they exceed the budget or the caller's share.
+    /// Deducts `bytes` from the budget. Fails if the budget or the caller's share is too small.
     fn charge(&mut self, bytes: usize) -> Result<(), Problem> {
         let Some(remaining_bytes) = self.remaining_bytes.checked_sub(bytes) else {
             let detail = format!(

@@ -152,8 +152,9 @@ pub struct PutBucketRequest {
     /// The consistency of individual fields of a `map` bucket's records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fields: Option<BTreeMap<String, Consistency>>,
-    /// With `prefix`, keys share a partition if their text before the first `/` is equal. This
-    /// option can be set only when the bucket is created.
+    /// How keys are assigned to partitions. With `prefix`, all keys that have the same text before
+    /// their first `/` are in one partition. This option can be set only when the bucket is
+    /// created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_by: Option<PartitionBy>,
 }
@@ -278,8 +279,8 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
             let detail = format!(
                 "a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed"
             );
-            // The code `kind_comes_later` dates from releases in which counters, sets and flags
-            // were planned as bucket kinds. It is retained because clients may depend on it.
+            // The error code `kind_comes_later` dates from releases in which counters, sets and
+            // flags were planned as bucket kinds. It is retained because clients may depend on it.
             Err(Problem::unprocessable("kind_comes_later", detail))
         }
         unknown_kind => {

@@ -27,9 +27,9 @@ use ringfort_runtime::caller::Caller;
 
 const BUNDLE_PARAM: Param = Param::from_pattern("/v1/debug/bundles/{id}");
 
-/// The Content-Security-Policy of a bundle's `report.html`. The report quotes logs, and has a
-/// script that searches them. The sandbox gives the report its own origin, so that its scripts
-/// cannot use the reader's admin console session.
+/// The Content-Security-Policy of a bundle's `report.html`. The report contains log lines, and
+/// needs a script to search them. The `sandbox` directive gives the report its own origin, so that
+/// no script in it can use the reader's admin console session.
 const REPORT_CSP: &str = "sandbox allow-scripts; default-src 'none'; style-src 'unsafe-inline'; \
      script-src 'unsafe-inline'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'";
 
@@ -206,8 +206,8 @@ pub async fn download(
     let id = BUNDLE_PARAM.extract(&uri)?;
     let bundle = node.bundles.get(&id)?;
 
-    // Build the response before the audit entry. A request for a missing file then fails before its
-    // file name reaches the audit log.
+    // Build the response before writing the audit entry. A request for a missing file then fails
+    // first, and is not logged as a download.
     let response = download_response(&bundle, &uri)?;
     node.bundles
         .audit_download(

@@ -171,14 +171,15 @@ async fn read(
     let result_key = path::any_bucket_and_key(uri.path())?;
     let query = parse_query(&uri)?;
     let wait = long_poll::requested_wait(&query, &headers)?;
-    // An explicit `wait` of zero turns the default wait off.
+    // `wait` is `None` both if no wait was requested and for `?wait=0s`. Use the default only in
+    // the first case.
     let wait = match wait {
         None if query.bytes("wait").is_none() => Some(WAIT_DEFAULT),
         requested_wait => requested_wait,
     };
 
-    // Only the later PUT uses `ttl`. Validate it now, so that the caller does not compute a result
-    // that the PUT would reject.
+    // `ttl` is used only by the PUT that later stores the result under the same URL. Validate it
+    // now, so that the caller does not compute a result that the PUT would reject.
     query.ttl_ms("ttl")?;
     let sources = query
         .all_values("of")
@@ -195,9 +196,9 @@ async fn read(
         return Ok(immediate_response);
     };
 
-    // A long poll releases the request's admission slot, with which the node limits concurrent
-    // requests. A request from the app holds no slot, so it simply waits here. Cap the wait, so
-    // that it ends before the app's handler times out.
+    // The node limits its concurrent requests with admission slots, and `long_poll::respond`
+    // releases the slot before waiting. A request from the app holds no slot, so it can wait right
+    // here. Cap its wait, so that the wait ends before the app's handler times out.
     if caller.is_app() {
         let lookup = node
             .cache

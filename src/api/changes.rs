@@ -84,9 +84,10 @@ fn value_response(
     }
 }
 
-/// Long-polls one key for `GET /v1/kv/{bucket}/{key}`. `is_wait_required` is true for a wait from
-/// `?wait=`. It is false for a wait from the `Prefer` header, which a server may ignore. If the key
-/// cannot be watched, a required wait fails the request, and an optional wait is skipped.
+/// Long-polls one key for `GET /v1/kv/{bucket}/{key}`. `is_wait_required` is true if the client
+/// sent `?wait=`. It is false if the client sent only the `Prefer` header, which a server may
+/// ignore. Watching the key can fail, for example if too many buckets are watched. The request then
+/// fails if the wait is required, and returns without waiting if not.
 pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,
@@ -131,9 +132,9 @@ pub(crate) async fn long_poll_key(
                     Ok(result) => result?,
                     Err(_elapsed) => read_again().await?,
                 },
-                // When the node stops or is drained, all long polls end at once. Return the value
-                // that was already read, to avoid thousands of simultaneous reads. Each client then
-                // repeats its read on another node.
+                // When the node stops or is drained, all long polls end at once. Reading each key
+                // again could cause thousands of simultaneous reads, so return the earlier value.
+                // Each client then repeats its read on another node.
                 interruption = node.watches.wait_for_forced_end(&caller) => interruption.map(|()| current_value.clone())?,
             };
 

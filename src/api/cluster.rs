@@ -311,8 +311,8 @@ pub async fn undrain(
     Ok(Json(node.ring.set_drain(&caller, &id_or_name, None).await?))
 }
 
-/// `GET /v1/members/{id}/inside` returns a node's internal state. Any node can serve this request
-/// for any other node. If the node is down, the response contains its peers' records of its last
+/// `GET /v1/members/{id}/inside` returns a node's internal state. The request can be sent to any
+/// node. If node `{id}` is down, the response contains what its peers recorded about its last
 /// minutes.
 pub async fn show_internals(
     State(node): State<Node>,

@@ -1,6 +1,6 @@
 //! A definition is the configuration of a named resource, such as a bucket, a user or a task. This
-//! module implements ETags and conditional requests for definitions. They let a client read, edit
-//! and write back a definition without overwriting a concurrent change.
+//! module implements ETags and conditional requests for definitions. With these, a client can read,
+//! edit and write back a definition without overwriting a concurrent change.
 
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -63,11 +63,13 @@ impl<'a> NamedDefinition<'a> {
         }
     }
 
-    /// Runs `change` if the request's `If-Match` and `If-None-Match` conditions hold. After a
-    /// concurrent change, both the check and `change` run again.
+    /// Runs `change` if the request's `If-Match` and `If-None-Match` conditions hold. If `change`
+    /// conflicts with a concurrent update, the conditions are checked again and `change` is
+    /// retried.
     ///
-    /// `change` receives a `Caller`, and must submit its Raft commands with that caller. Such
-    /// commands apply only if no concurrent change conflicts with the checked state.
+    /// `change` must submit its Raft commands with the `Caller` that it receives. That `Caller`
+    /// carries the state on which the conditions were checked. The commands are rejected if a
+    /// conflicting update has been applied since then.
     pub(crate) async fn write_if_conditions_hold<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,

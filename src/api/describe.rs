@@ -145,8 +145,8 @@ pub(crate) fn resource_mutation() -> OperationSpec {
     ])
 }
 
-/// Describes a route that creates or updates a resource from a JSON `Request`, and responds with
-/// the `Resource`.
+/// Describes a route that creates or updates a resource. `Request` is the type of its JSON request
+/// body, and `Resource` is the type of its response body.
 pub(crate) fn create_or_update<Request: JsonSchema, Resource: JsonSchema>(
     example: Value,
 ) -> OperationSpec {

@@ -44,14 +44,15 @@ const DOCUMENT_PARAM: Param = Param::from_pattern(DOCUMENT_PATH);
 const FROM_HEADER: HeaderName = HeaderName::from_static("ringfort-from");
 /// The number and start time of the next staged version.
 const NEXT_HEADER: HeaderName = HeaderName::from_static("ringfort-next");
-/// Set on a read with `?at=`. It is `true` if the version for that time can no longer change.
+/// Set in the response to a read with `?at=TIME`. It is `true` if no later write can change which
+/// version is effective at that time.
 const FINAL_HEADER: HeaderName = HeaderName::from_static("ringfort-final");
 
 const DOCUMENT_PATH: &str = "/v1/documents/{name}";
 const VERSION_PATH: &str = "/v1/documents/{name}/versions/{number}";
 
-/// A routing table may refer to buckets that do not exist. A write of the table returns a warning
-/// for at most this many missing buckets.
+/// A routing table may refer to buckets that do not exist. The response to a write of the table
+/// warns about each missing bucket, up to this many.
 const MISSING_BUCKET_WARNINGS_MAX: usize = 10;
 
 pub(crate) fn routes() -> Routes {
@@ -239,8 +240,9 @@ pub(crate) async fn read(
         return Ok(response);
     }
 
-    // Wait only if the client is up to date. If the document was removed, a client that still has a
-    // version gets the 404 at once. A client without a version waits for the first version.
+    // Wait only if the client is up to date. If no version is effective, a client that sent
+    // `If-None-Match` has an outdated copy, and gets the 404 at once. A client without that header
+    // waits until a version takes effect.
     let is_client_up_to_date = response.status() == StatusCode::NOT_MODIFIED
         || (current_version_number.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
     let wait = match wait {
@@ -335,7 +337,8 @@ pub(crate) async fn read_version(
     version_response(&node, &version, &headers).await
 }
 
-/// Parses a change's start time from `?from=`, and its expected base version from `If-Match`.
+/// Parses the options of a write or a removal. `?from=` is the time at which the change takes
+/// effect. `If-Match` is the base version, which is the version that the client expects to replace.
 /// `If-None-Match: *` requires that no version exists, and is represented as base version 0.
 fn parse_version_options(query: &Query, headers: &HeaderMap) -> Result<VersionOptions, Problem> {
     let bad_condition = || {

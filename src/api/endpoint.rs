@@ -52,9 +52,10 @@ impl Endpoint {
     }
 }
 
-/// Whether `path` is a wildcard path with an empty wildcard, such as `/v1/kv/{bucket}/` for
-/// `/v1/kv/{bucket}/{*key}`, or `/app` for `/app/{*path}`. Such a path needs its own route, because
-/// a wildcard does not match the empty string. The OpenAPI document omits these routes.
+/// Whether `path` is an extra route that covers the empty case of a wildcard route. axum's
+/// wildcards do not match the empty string. So `/v1/kv/{bucket}/{*key}` needs the extra route
+/// `/v1/kv/{bucket}/`, and `/app/{*path}` needs `/app/` and `/app`. The OpenAPI document omits the
+/// extra routes.
 pub fn is_empty_key_path(path: &str) -> bool {
     path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP_PREFIX)
 }

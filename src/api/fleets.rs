@@ -47,8 +47,8 @@ const EXAMPLE_PUBLIC_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
 pub struct DeviceDetails {
     #[serde(flatten)]
     pub device: DeviceView,
-    /// The device's row in `/v1/devices`, including its last contact with the cluster. Null if the
-    /// responding machine runs a release before 0.5.0.
+    /// The device's entry as listed by `/v1/devices`, including its last contact with the cluster.
+    /// Null if the responding machine runs a release before 0.5.0.
     pub contact: Option<DeviceRow>,
     /// The machines that did not respond. `contact` does not reflect the device's requests to these
     /// machines.

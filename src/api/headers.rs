@@ -57,8 +57,8 @@ pub(crate) fn scoped_idempotency_key(
     headers: &HeaderMap,
     caller: Option<&Caller>,
 ) -> Result<Option<Vec<u8>>, Problem> {
-    // The access middleware (`http::gate`) inserts the caller into the request's extensions.
-    // `caller` is an `Option` only because reading an extension returns one.
+    // The access middleware (`http::gate`) inserts the caller into the request's extensions. So
+    // `caller` is always set. It is an `Option` only because `Extensions::get` returns an `Option`.
     let (Some(key), Some(caller)) = (headers.get(&IDEMPOTENCY_KEY), caller) else {
         return Ok(None);
     };
@@ -72,8 +72,9 @@ pub(crate) fn scoped_idempotency_key(
     ))
 }
 
-/// Converts text to a header value. Invalid text becomes `application/octet-stream`. That should
-/// never happen, because callers pass only text that this server has validated or generated.
+/// Converts text to a header value. Falls back to `application/octet-stream` if the text is not a
+/// valid header value. The fallback should never be needed, because callers pass only text that
+/// this server has validated or generated.
 pub(crate) fn header_value(text: &str) -> HeaderValue {
     HeaderValue::from_bytes(text.as_bytes())
         .unwrap_or_else(|_invalid| HeaderValue::from_static("application/octet-stream"))

@@ -1,8 +1,8 @@
 //! The hub is a separate cluster, run by the vendor who supplies this installation. The local
 //! cluster periodically "checks in": it sends the hub a status summary. The `/v1/hub` routes show
-//! the state of check-ins, and accept or decline the vendor's requests for support bundles
-//! (diagnostic archives). They also install the vendor's "offers", which are Ringfort releases and
-//! app packages.
+//! the state of check-ins. The vendor can request a support bundle (a diagnostic archive), and
+//! these routes accept or decline such a request. The routes also install the vendor's "offers",
+//! which are Ringfort releases and app packages.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -209,8 +209,8 @@ async fn install_offer(
     check_or_install_offer(&node, &caller, request, OfferAction::Install).await
 }
 
-/// Downloads and verifies the vendor's offer of the kind that is in the URL path. Also installs the
-/// offer if `action` is `Install`.
+/// Downloads and verifies the vendor's offer. The URL path selects its kind: `release` or `app`.
+/// Also installs the offer if `action` is `Install`.
 async fn check_or_install_offer(
     node: &Node,
     caller: &Caller,

@@ -130,7 +130,7 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
 
     if let Some(wait) = long_poll::requested_wait(&query, request.headers())? {
         // Only a read with default options can be long-polled. For any other read, `?wait=` is an
-        // error, and a wait from the optional `Prefer` header is ignored.
+        // error. `Prefer: wait` is only a hint, so it is ignored for such a read.
         let has_default_options =
             options == ReadOptions::default() && query.bytes("sibling").is_none();
         let headers = request.headers().clone();
@@ -215,9 +215,9 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     }
 }
 
-/// Builds the response to a successful write, with `receipt` as its JSON body. Unlike [`Json`], it
-/// preallocates a large enough buffer. The initial buffer of `Json` is smaller than a receipt, so
-/// every write would cause a reallocation.
+/// Builds the response to a successful write, with `receipt` as its JSON body. Does not use
+/// [`Json`], whose initial buffer is smaller than a receipt and would be reallocated on every
+/// write.
 fn receipt_response(receipt: &Receipt) -> Response {
     let mut json = Vec::with_capacity(256 + receipt.context.len());
     serde_json::to_writer(&mut json, receipt)

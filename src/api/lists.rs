@@ -150,8 +150,8 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let bucket = path::kv_bucket(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
 
-    // Read the clock before reading the keys. Otherwise, a value could be listed as live and then
-    // be rendered as expired.
+    // Read the clock before reading the keys. With a later `now_ms`, a value could expire after its
+    // key was listed, and the key's row would then have no value.
     let now_ms = WallTime::now().as_millis();
     let (rows, (next, next_b64)) = if let Some(index_name) = query.text("index")? {
         let mut listing = node
@@ -173,8 +173,9 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         (listing.rows, next)
     };
 
-    // An empty page after a cursor is normal: the list has ended, or the client polls for new keys.
-    // So the metrics count such a page separately from an empty first page.
+    // An empty page is normal if the request has a cursor: the list has ended, or the client polls
+    // for new keys. So the metrics count such a page as `NOTHING_NEW`, and only an empty first page
+    // as `EMPTY`.
     let has_cursor = ["after", "after_b64"]
         .iter()
         .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));

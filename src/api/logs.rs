@@ -86,8 +86,8 @@ pub struct SetLogLevelResponse {
     pub failed_nodes: Vec<SilentNode>,
 }
 
-/// The data of the server-sent event `silent`, which lists the nodes that do not respond to log
-/// queries.
+/// The payload of the server-sent event named `silent`. It lists the nodes that do not respond to
+/// log queries.
 #[derive(Serialize, Deserialize)]
 pub struct UnresponsiveNodesEvent {
     #[serde(rename = "silent")]
@@ -116,8 +116,8 @@ struct LogStream {
     caller: Caller,
     follower: LogFollower,
     has_sent_chunk: bool,
-    /// The nodes listed in the most recent `silent` event. A new event is sent only if this list
-    /// changes.
+    /// The nodes listed in the most recent `silent` event. Another `silent` event is sent only if
+    /// this list changes.
     unresponsive_nodes: Vec<SilentView>,
     _permit: Permit,
 }

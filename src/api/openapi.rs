@@ -248,8 +248,9 @@ fn response_object(generator: &mut SchemaGenerator, description: &str, content: 
     json!({ "description": description, "content": content })
 }
 
-/// The schema of one server-sent event. The document uses it for the whole response body, because
-/// OpenAPI 3.1 cannot describe the items of a stream (later versions have `itemSchema`).
+/// The schema of one server-sent event. The OpenAPI document uses this schema for the whole
+/// response body, because OpenAPI 3.1 cannot describe the items of a stream (later versions have
+/// `itemSchema`).
 fn event_schema() -> Value {
     json!({
         "type": "object",
@@ -305,8 +306,8 @@ fn security_requirements(need: Need) -> Value {
     }
 }
 
-/// Returns the sentence that the route's description has about limited tokens, which may access
-/// only a part of the data. Returns an empty string if the route needs no such sentence.
+/// A token can be limited to a part of the data. Returns a sentence for the route's description
+/// that explains how the route treats such a token, or an empty string if none is needed.
 fn limited_token_explanation(route: &Route) -> &'static str {
     match route.accessed_data {
         _ if route.required_rights == Need::Nothing => "",

@@ -36,7 +36,8 @@ pub(crate) enum ParameterType {
     Text,
     /// Text with this maximum length.
     TextUpTo(usize),
-    /// Text with constraints. The function, one of those in [`schema`], adds them to the schema.
+    /// Text with constraints. The function adds the constraints to the parameter's JSON Schema. The
+    /// module [`schema`] provides such functions.
     ConstrainedText(fn(&mut Schema)),
     OneOf(&'static [&'static str]),
     Boolean,
@@ -152,7 +153,7 @@ impl Parameter {
             is_required,
         } = *self;
 
-        // Every example is declared as a string. If the parameter has another type, parse the
+        // `example` is always a Rust string. If the parameter's type is not a string, parse the
         // example as JSON so that it matches the schema.
         let schema = value_type.schema();
         let is_text = schema

@@ -5,8 +5,8 @@
 //! sends the receipt back when it reports the result.
 //!
 //! A group is a sequence of jobs that run in order. An access token can be limited to some groups.
-//! The access middleware sees only the path, but the group is in the query or in the receipt. Each
-//! handler therefore checks that limit itself.
+//! The access middleware cannot enforce that limit: it sees only the path, and the group is in the
+//! query or in the receipt. Each handler therefore checks the group itself.
 
 pub mod orders;
 
@@ -183,7 +183,7 @@ const TAKE_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-/// Asks to lease another job in the same request that reports on a job.
+/// The optional part of a worker's report that asks to lease another job in the same request.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "an object such as {}")]
 pub struct NextJob {
@@ -409,7 +409,7 @@ async fn put_job(
     }
 
     // The app (the JavaScript code that runs inside the cluster) may enqueue a job while it runs
-    // another job. The request then carries that run as an extension.
+    // another job. The request then has a `JobRun` extension with the state of the running job.
     let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
     let response = node
         .queues
@@ -463,8 +463,8 @@ async fn take_jobs(
 
     let queue = authorize_worker(&node, &caller, &queue_name, options.group.as_deref()).await?;
 
-    // Reject a request body. If it were ignored, a client that sent `group` in the body would
-    // receive jobs of other groups.
+    // Reject any request body except `{}`. If the body were ignored, a client that sent `group` in
+    // the body would receive jobs of other groups.
     if !body::read_small(body, 16)
         .await
         .is_ok_and(|bytes| matches!(bytes.trim_ascii(), b"" | b"{}"))

@@ -10,7 +10,8 @@ use ringfort_http::range::{self, RequestedRange};
 use ringfort_proto::kv::object::Sibling;
 
 /// Responses have the header `Accept-Ranges` only for values of at least this size. A smaller value
-/// fits into one packet, so the header would only add traffic.
+/// fits into one packet, so a range request would save nothing and the header would only add
+/// traffic.
 const ACCEPT_RANGES_BYTES_MIN: u64 = 1024;
 
 /// Reduces the response for a value to the requested byte range, if the request has one.
@@ -49,7 +50,7 @@ pub(crate) fn satisfies_if_match(request_headers: &HeaderMap, etag: &HeaderValue
     let if_match_etags = crate::headers::comma_separated(request_headers, "if-match");
 
     // A proxy that compresses responses turns the ETag into a weak ETag (prefix `W/`). Accept a
-    // weak ETag, except in a range request.
+    // weak ETag, except in a range request: byte offsets are valid only for exactly the same bytes.
     let matches_weakly = |client_etag: &str| {
         !request_headers.contains_key("range")
             && client_etag

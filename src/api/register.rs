@@ -1,5 +1,5 @@
-//! `/v1/register` serves registers. A register is a bucket of ids, such as device ids. Each id has
-//! a saved state, and at most one holder at a time.
+//! `/v1/register` serves registers. A register is a bucket of ids, such as device ids. Each id
+//! works like a lock: it has at most one holder at a time. Each id also has a saved state.
 //!
 //! A holder is a program (an external process). It acquires ("takes") an id and receives a fencing
 //! token ("fence"), which it must send whenever it saves the id's state. A save with a stale

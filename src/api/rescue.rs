@@ -2,8 +2,9 @@
 //! process repeatedly fails to start. The node then serves no data. A small HTTP server, the rescue
 //! console, responds in its place.
 //!
-//! A running node only reports that it is not in rescue mode. The rescue console returns a full
-//! diagnosis, and also responds to health probes and to client requests.
+//! This module has the routes for both cases. On a running node, `/v1/rescue` only reports that the
+//! node is not in rescue mode. On the rescue console, it returns a full diagnosis. The rescue
+//! console also responds to health probes and to client requests.
 
 use std::sync::OnceLock;
 
@@ -144,8 +145,9 @@ pub fn route_set() -> RouteSet {
     }
 }
 
-/// `GET /healthz` succeeds even in rescue mode. If it failed, a watchdog would restart the process.
-/// The restart would fix nothing, and would interrupt the rescue console.
+/// `GET /healthz` succeeds even in rescue mode. If it failed, the external monitor that sends this
+/// liveness probe would restart the process. The restart would fix nothing, and would interrupt the
+/// rescue console.
 async fn healthz() -> &'static str {
     "rescue: this process answers, the node does not serve\n"
 }

@@ -44,8 +44,8 @@ pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             // This route shows sizes and digests, but never a value. It therefore needs the scope
-            // `observe` and no read access. An operator can locate a replica without access to the
-            // data, while clients that may only read values cannot see which nodes store a key.
+            // `observe` and no read access. An operator can thus locate a replica without access to
+            // the data. Conversely, read access alone does not reveal which nodes store a key.
             Route::get(
                 LOCATE_KEY_PATH,
                 Need::Observe,
@@ -183,7 +183,7 @@ pub struct PauseRequest {
 pub struct CommitPlanRequest {
     /// The version of the staged plan to commit.
     pub version: u64,
-    /// The removed nodes for which data loss is accepted. The plan is committed even if some data
+    /// The ids of removed nodes whose data may be lost. The plan is committed even if some data
     /// exists only on these nodes.
     #[serde(default)]
     pub accept_loss: BTreeSet<NodeId>,

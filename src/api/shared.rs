@@ -1,5 +1,6 @@
-//! `/v1/shared` lists the state that the nodes of a cluster share. For each item, it shows the
-//! kind, the size in entries and bytes, and the features that depend on the item.
+//! `/v1/shared` is a diagnostic report on the state that the nodes of a cluster share. For each
+//! item of that state, it shows the kind, the size in entries and bytes, and the features that
+//! depend on the item.
 
 use axum::Json;
 use axum::extract::State;

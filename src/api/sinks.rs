@@ -265,7 +265,8 @@ fn parse_limit(query: &Query, default: usize, max: usize) -> Result<usize, Probl
     Ok(limit)
 }
 
-/// Reads a JSON body that may list many event ids. Its size limit is higher than the usual one.
+/// Reads a JSON body that may list many event ids. The size limit is `ID_LIST_BYTES_MAX`, which is
+/// higher than the limit of `body::read_json`.
 async fn read_id_list_body<T: DeserializeOwned>(
     node: &Node,
     headers: &HeaderMap,
@@ -275,8 +276,8 @@ async fn read_id_list_body<T: DeserializeOwned>(
     body::from_json(&payload.bytes)
 }
 
-/// Builds the error for a request body that selects events in none, or in several, of the allowed
-/// ways. `choices` describes the allowed ways for the error message.
+/// A request body must select events in exactly one way, for example by ids or by a time range.
+/// Builds the error for a body that does not. `choices` lists the allowed ways in the message.
 fn invalid_selection_error(choices: &str) -> Problem {
     Problem::unprocessable(
         "bad_document",

@@ -106,7 +106,7 @@ pub struct SourceApproval {
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sources> {
-    // The argument 1 limits each source's view to its last run.
+    // Include only the latest run of each source (`runs_max` is 1).
     Json(Sources {
         sources: node.sources.views(1, may_define(&caller)),
     })

@@ -55,8 +55,8 @@ const ACTION_PARAM: Param = Param::from_pattern("/v1/tasks/{name}/{action}");
 /// The longest time that a worker's long poll may wait for an attempt (parameter `wait`). Proxies
 /// close idle requests after about this time.
 const TASK_WAIT_MS_MAX: u64 = 60_000;
-/// The maximum length of the URL that a program advertises. With this limit, the list of all
-/// programs fits into one message between nodes.
+/// The maximum length of the URL that a program advertises. The limit ensures that the list of all
+/// programs, with their URLs, fits into one message between nodes.
 const PROGRAM_URL_BYTES_MAX: usize = 256;
 
 const STALE_FENCE_RESPONSE: describe::ResponseSpec = response::problem(
@@ -192,8 +192,9 @@ pub(crate) fn program_routes() -> Routes {
                 "Send a program's heartbeat",
                 program_heartbeat,
             )
-            // Also admit tokens that are limited to some buckets. A program may be limited to one
-            // bucket of kind `register`, and it needs a session to acquire ids in that bucket.
+            // `CheckedByHandler` also admits tokens that are limited to some buckets. Such tokens
+            // need this route: a program must have a session to lock ids in a `register` bucket,
+            // and its token may be limited to that bucket.
             .accessing(AccessedData::CheckedByHandler)
             .described(describe_program_heartbeat),
         ],
@@ -250,7 +251,7 @@ pub struct ProgramLease {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "TaskBeat")]
 pub struct TaskHeartbeat {
-    /// The fencing token of the attempt whose lease to renew.
+    /// The fencing token of the attempt. The heartbeat renews this attempt's lease.
     pub fence: u64,
 }
 

@@ -89,7 +89,8 @@ pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
 }
 
 /// Receives a signed release and starts a rolling upgrade to it. With the query flag `wait`, the
-/// release is only staged. The upgrade then starts when an operator sends the action `resume`.
+/// release is only stored (staged), and the upgrade starts when an operator sends the action
+/// `resume`.
 pub async fn upload_release(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,

@@ -27,12 +27,12 @@ pub const ORIGINAL_CONTENT_TYPE_HEADER: HeaderName =
     HeaderName::from_static("ringfort-content-type");
 /// The header with an upper bound on the staleness of the returned value.
 pub const AGE_MS_HEADER: HeaderName = HeaderName::from_static("ringfort-age-ms");
-/// The header with a value's remaining TTL. Clients that cache the value need it, because expiry
-/// produces no change event. It is a duration and not a timestamp, because the client's clock may
-/// differ from the node's.
+/// The header with a value's remaining TTL. Clients that cache the value need the TTL, because they
+/// are not notified when a value expires. The TTL is a duration and not a timestamp, because the
+/// client's clock may differ from the node's.
 const EXPIRES_IN_MS_HEADER: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
-/// The header that lists the strongly consistent fields of a record that could not be read. The
-/// response omits those fields.
+/// The header that lists a record's unavailable fields. These are strongly consistent fields whose
+/// read failed, so the response omits them.
 pub(crate) const UNAVAILABLE_FIELDS_HEADER: HeaderName =
     HeaderName::from_static("ringfort-unavailable-fields");
 
@@ -251,8 +251,8 @@ pub(crate) fn is_executable(content_type: &str) -> bool {
     }
 
     // The content type may be a comma-separated list, of which a browser uses the last type. So
-    // check every item. Skip later items that have no slash: they can be parts of a quoted
-    // parameter, such as a video's list of codecs.
+    // check every item. After the first item, skip those without a slash. They can be pieces of a
+    // quoted parameter, as in `video/webm; codecs="vp8, vorbis"`.
     let mut items = content_type.split(',');
     items
         .next()

@@ -1,5 +1,5 @@
-//! Decides whether the app is to blame for a failure, or Ringfort or an external server. The app is
-//! the user's JavaScript code that runs inside the cluster.
+//! Decides who is to blame for a failure: the app, Ringfort, or an external server. The app is the
+//! user's JavaScript code that runs inside the cluster.
 //!
 //! During a call, the app sends "nested requests" to Ringfort's API or to external servers. Their
 //! responses show who caused a failure. The app's thrown error is not reliable for that, because
@@ -62,8 +62,8 @@ impl DependencyFailure {
         }
 
         // A 404 is outside the app's control only if the whole bucket is missing. An app can access
-        // only the buckets in its manifest, so an admin must have removed the bucket, for example
-        // to restore it from a backup.
+        // only the buckets in its manifest, and its deployment created those. So an admin must have
+        // removed the bucket, for example to restore it from a backup.
         let problem = serde_json::from_slice::<Problem>(response.body());
         if status == 404
             && !problem

@@ -38,7 +38,8 @@ pub const DEVICE_BAN_DURATION: Duration = Duration::from_secs(10);
 ///
 /// - HTTP handlers that wait for object methods could leave no capacity to run those methods;
 /// - a CPU-heavy job would delay the requests of devices;
-/// - a crash on one sink event would abort all running tasks.
+/// - a crash while handling one sink event (a change in a bucket) would abort all running scheduled
+///   tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     /// Calls of the app's HTTP handler, `fetch`.
@@ -119,7 +120,7 @@ pub enum CallError {
     RetryNeeded,
     /// An object's method failed while it ran speculatively, on the local replica of the object's
     /// state. That replica may be stale. The failure counts only once the caller has confirmed that
-    /// it was current.
+    /// the replica was up to date.
     SpeculativeFailure(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,

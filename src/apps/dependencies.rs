@@ -1,5 +1,5 @@
-//! Records the app's recent errors, and the resources (such as buckets and external servers) that
-//! each export uses. An export is a function or method that the app's JavaScript code exports. The
+//! Records the app's recent errors, and which resources (such as buckets and external servers) each
+//! export uses. An export is a function or method that the app's JavaScript code exports. The
 //! diagnostics follow these dependencies to trace a failure to its cause.
 //!
 //! A stored object is a persistent instance of one of the app's classes.
@@ -116,8 +116,8 @@ impl ResourceUses {
     }
 
     /// Returns all (dependent, dependency) pairs. They come from the recorded uses, from the
-    /// manifest and from `export_names`. Of these names, only the methods of stored objects
-    /// (`Class.method`) are used.
+    /// manifest and from `export_names`. In `export_names`, only the methods of stored objects
+    /// (`Class.method`) are considered.
     pub(crate) fn all_dependencies<'m>(
         &self,
         manifest: &Manifest,

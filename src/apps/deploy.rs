@@ -149,9 +149,9 @@ impl Deployments {
         Ok(plan)
     }
 
-    /// Like [`Self::plan`], but for a package that the vendor has offered as an upgrade. No admin
-    /// has chosen that package, so it always needs a trusted signature, regardless of the setting
-    /// `app_unsigned`. The package's version must equal `offered_version`.
+    /// Like [`Self::plan`], but for a package that the app's vendor has offered as an upgrade. No
+    /// admin has chosen that package, so it needs a trusted signature, even if the setting
+    /// `app_unsigned` allows unsigned packages. The package's version must equal `offered_version`.
     pub async fn review_offer(
         &self,
         bytes: Bytes,
@@ -251,8 +251,8 @@ impl Deployments {
         }
 
         // A step may need a higher format level (the version of the cluster's data formats). Raise
-        // the level before the first step. If raising it fails, the deployment is then not left
-        // half done.
+        // the level before the first step, so that a failure to raise it does not leave the
+        // deployment half done.
         if let Some(required_level) = steps.iter().map(|step| step.command.level()).max() {
             self.control
                 .ensure_format_level(caller, required_level)
@@ -451,9 +451,9 @@ impl Deployments {
     /// Records the output buckets that differ between the active package and `next_package`. An
     /// output bucket is one that stored objects may write to.
     ///
-    /// An object commits such a write in its own row first, and delivers it later. By then, the
-    /// other version may be active. The record allows the delivery even if that version does not
-    /// declare the bucket.
+    /// An object first commits such a write together with its own state, and delivers it to the
+    /// bucket later. By then, another version of the app may be active. Writes to a recorded bucket
+    /// are delivered even if that version does not declare the bucket.
     async fn record_output_buckets(
         &self,
         caller: &Caller,
@@ -520,9 +520,10 @@ impl Deployments {
             .ok()
             .and_then(Option::as_deref);
         let rolled_back_package = match state.sections.rolled_back_package {
-            // A rollback does not undo resource definitions, so the rolled-back package is the
-            // baseline for detecting an admin's changes. If that package is unreadable, its
-            // definitions count as an admin's changes, and the plan lists each of them.
+            // The plan detects an admin's changes by comparing the resources with the package that
+            // last defined them. After a rollback that is the rolled-back package, because a
+            // rollback does not undo resource definitions. If that package is unreadable, its
+            // definitions look like an admin's changes, and the plan lists each of them.
             Some(id) => self.open_without_trust_check(id).await.ok(),
             None => None,
         };
@@ -673,8 +674,8 @@ impl Deployments {
         }
     }
 
-    /// Stores the package, and requests every other node to fetch it and check that its code loads.
-    /// An unresponsive node fetches the package later.
+    /// Stores the package, and asks every other node to fetch it and check that its code loads. An
+    /// unresponsive node fetches the package later.
     async fn stage(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         self.host.packages.upload(caller, package).await?;
         let request = DiagnosisQuery::App(AppRequest::Stage(package.id));

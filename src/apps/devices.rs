@@ -31,8 +31,8 @@ use ringfort_runtime::join::join_all;
 
 pub const PAGE_SIZE_MAX: usize = SEARCH_RESULTS_MAX;
 /// The time limit for filling a page. When it expires, the search returns the devices found so far
-/// and a cursor. Reading the alarms and presence of these devices has a separate limit of the same
-/// length.
+/// and a cursor. The same limit then applies again to reading the alarms and presence of these
+/// devices.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_READS_MAX: usize = 50;
 

@@ -71,7 +71,7 @@ impl EngineFailure {
         };
         if matches!(cause, Cause::OutOfCpu | Cause::OutOfMemory) {
             // A CPU or memory limit can interrupt a loop at any instruction, so compare only the
-            // line of the innermost frame.
+            // line number of the innermost frame, and not its column.
             return format!(
                 "{cause:?} {:?}",
                 thrown
@@ -102,9 +102,10 @@ impl EngineFailure {
             .map(location_of)
             .collect();
 
-        // The prelude (Ringfort's own JavaScript in the engine) validates the state and writes that
-        // a stored object's method leaves behind. This happens after the method has returned, so
-        // the error's stack has no frames of the app. Compare the prelude's frames in that case.
+        // The prelude (Ringfort's own JavaScript in the engine) validates the new state and the
+        // pending writes after a method of one of the app's persistent objects has returned. The
+        // stack of a validation error therefore has no frames of the app. Compare the prelude's
+        // frames in that case.
         let prelude_frames = thrown
             .stack
             .lines()

@@ -219,8 +219,8 @@ impl Host {
         }
     }
 
-    /// Sets the API that serves the app's own requests to Ringfort. It cannot be passed to the
-    /// constructor: the API is built from the complete node, and the node contains this `Host`.
+    /// Sets the API that serves the app's own requests to Ringfort. The constructor cannot take the
+    /// API: the API is built from the complete node, and the node contains this `Host`.
     pub fn set_api(&self, api: NestedRequestHandler) {
         *self.services.nested_request_handler.write() = Some(api);
     }
@@ -313,9 +313,10 @@ impl Host {
             .try_acquire_many_owned(permit_count)
             .map_err(|_full| CallError::Busy)?;
 
-        // The token's hash keeps the idempotency keys of different tokens apart. Omit the hash
-        // while the cluster's data format level is below 4. Such a cluster may have older nodes
-        // that ignore the token, and a retry must have the same key on every node.
+        // The token's hash is added to idempotency keys, to keep the keys of different tokens
+        // apart. Omit the hash while the cluster's data format level is below 4. Such a cluster may
+        // have older nodes that do not add the hash, and a retry must get the same key on every
+        // node.
         let token_hash = match caller.token_identity() {
             Some(token_hash) if self.control.state().level() >= FormatLevel::FOUR => {
                 Some(token_hash)
@@ -494,9 +495,9 @@ impl Host {
             return Ok(None);
         };
 
-        // Keep serving the static files of the versions that are already loaded. The files of a
-        // rolled-back version can only be found here, because the cluster's state no longer lists
-        // that version.
+        // Keep serving the static files of the versions that are already loaded, for browser tabs
+        // that are still open. Only `running_pages` has the files of a rolled-back version, because
+        // the cluster's state no longer lists that version.
         let running_pages = self.running_app.borrow().pages.clone();
         let loaded_files = running_pages.iter().flat_map(|pages| {
             [&pages.current_files]
@@ -566,8 +567,8 @@ impl Host {
             return Ok(());
         }
 
-        // A single faulty device must not cause a rollback. So also count the devices that have
-        // called the other nodes.
+        // A single faulty device must not cause a rollback. So if all failures on this node come
+        // from one device, also count the devices that have called the other nodes.
         if rollback_counts.iter().any(CallCounts::blames_one_device) {
             if state.active_app_version()?.deployed_ms.abs_diff(now_ms)
                 < SINGLE_DEVICE_ROLLBACK_DELAY_MS

@@ -111,8 +111,8 @@ fn export_for_job(package: &Package, job: &AppJob<'_>) -> Option<String> {
 }
 
 /// Converts a task's return value into a status message for its run history. The message must hold
-/// no device data, because support bundles send run histories to the app's vendor. So a string is
-/// shown only if it is a literal in the app's code.
+/// no data from client devices, because support bundles send run histories to the app's vendor. So
+/// a returned string is shown only if it is a string literal in the app's code.
 async fn redacted_task_result(package: Arc<Package>, json: &str) -> String {
     match serde_json::from_str(json) {
         Ok(Value::Number(number)) => number.to_string(),

@@ -1,5 +1,5 @@
-//! The log that the app's JavaScript code writes with `console.log`. This log may contain device
-//! data, so it is stored only in each node's memory, apart from the node's own log.
+//! The log that the app's JavaScript code writes with `console.log`. This log may contain data from
+//! client devices. So each node keeps it only in memory, separate from the node's own log.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -335,8 +335,8 @@ impl Manifest {
     }
 
     /// The names of the alarms that a stored object can have: the manifest's alarms and the
-    /// built-in [`REPEATED_FAILURE_ALARM`]. The built-in alarm means that the object's timer or its writes to
-    /// other buckets keep failing.
+    /// built-in [`REPEATED_FAILURE_ALARM`]. The built-in alarm reports repeated failures of the
+    /// object's timer, or of its writes to other buckets.
     pub(crate) fn object_alarm_names(&self) -> impl Iterator<Item = String> {
         self.alarms
             .keys()
@@ -631,7 +631,7 @@ impl Manifest {
         self.check_alarms()
     }
 
-    /// Checks that a table has at most `max` entries, and that their names are valid.
+    /// Checks that a table has at most `entries_max` entries, and that their names are valid.
     fn check_names<'n>(
         &self,
         table: &str,
@@ -690,9 +690,9 @@ impl Manifest {
     }
 }
 
-/// Wraps `source` in an error that names the entry at `path` and its line. The API's validation
-/// messages start with the name of the invalid field. If the message of `source` does so too, the
-/// error names that field's line.
+/// Wraps `source` in an error that names the entry at `path` and its line. If the message of
+/// `source` starts with the name of one of the entry's fields, the error names that field's line
+/// instead. The API's validation messages have this form.
 fn error_with_location(manifest_text: &str, path: &[&str], source: BoxError) -> ManifestError {
     let message = without_outcome(&source);
     let document = Document::parse(manifest_text).ok();

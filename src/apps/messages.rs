@@ -15,8 +15,8 @@ use ringfort_engine::wire::Content;
 /// this header.
 pub(crate) const FROM_EXTERNAL_SERVER_HEADER: HeaderName =
     HeaderName::from_static("ringfort-server");
-/// The path prefix of a request that the app sends to an external server. The whole path has the
-/// form `server:NAME PATH`.
+/// Marks a request from the app as addressed to an external server. Such a request's path has the
+/// form `server:NAME PATH`, for example `server:erp /orders`.
 pub(crate) const SERVER_PATH_PREFIX: &str = "server:";
 
 /// A response extension that blames a failed request on the external server. It is absent if this
@@ -64,8 +64,8 @@ fn is_reserved_for_node(name: &str) -> bool {
         || name.starts_with("access-control-")
 }
 
-/// Encodes headers for the engine, as alternating lines of name and value. Credentials are left
-/// out.
+/// Encodes headers for the engine, as alternating lines of name and value. Credentials and
+/// `SERVE_HEADER` are left out.
 pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     let mut text = String::with_capacity(256);
     for (name, value) in headers

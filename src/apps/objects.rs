@@ -3,10 +3,11 @@
 //! object. A "put" is an object's write to another bucket. It is first committed in the object's
 //! row, and delivered to that bucket afterwards.
 //!
-//! A call is sent to the first reachable replica (owner) of the object's key. That node runs the
-//! object's calls one at a time (see `docs/internals/adr/0039-objects.md`). This routing only
-//! avoids write conflicts; correctness does not depend on it. If a call is known to have had no
-//! effect, it can be retried on the next replica.
+//! A call is sent to the first reachable node that holds a replica of the object's row (an
+//! "owner"). That node runs the object's calls one at a time (see
+//! `docs/internals/adr/0039-objects.md`). This routing only avoids write conflicts; correctness
+//! does not depend on it. If a call is known to have had no effect, it can be retried on the next
+//! replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,8 +70,8 @@ const ONCE_KEY_BYTES_MAX: usize = 512;
 /// The maximum number of calls that may wait for one object.
 const WAITING_CALLS_MAX: usize = 256;
 /// The number of permits for the calls that originate at this node; forwarded calls take none. Each
-/// call takes one permit, plus one for every [`BYTES_PER_PERMIT`] of its argument. A peer
-/// connection allows twice this many in-flight requests. The other half stays free for the Paxos
+/// call takes one permit, plus one for every [`BYTES_PER_PERMIT`] of its argument. The count is
+/// half of a peer connection's limit on in-flight requests. The other half stays free for the Paxos
 /// messages that commit the calls.
 const CALL_PERMIT_COUNT: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
@@ -109,8 +110,8 @@ pub struct Objects {
     alarm_counts: Mutex<alarms::AlarmCounts>,
     /// The timestamp (hybrid logical clock) that this node assigned to its latest put.
     last_put_timestamp: Mutex<Stamp>,
-    /// Held while this node proposes to create the archive bucket, which stores old idempotency
-    /// keys.
+    /// Held while this node has a Raft proposal in flight to create an archive bucket. Such a
+    /// bucket stores the objects' old idempotency keys.
     archive_proposal_lock: Arc<Semaphore>,
 }
 
@@ -244,9 +245,10 @@ impl Objects {
         let mut response = self.route_call(&key, &call).await;
 
         // An object with undelivered puts refuses calls, which can deadlock. The puts may be
-        // waiting for room in the calling job's queue, while that job frees room only by finishing.
-        // In that case, retry with the job attached, so that the object accepts the call. The retry
-        // runs on this node, because a forwarded call cannot carry the job.
+        // waiting for room in the calling job's queue, but the job cannot finish and free that room
+        // until its call succeeds. In that case, retry with `calling_job` set, which makes the
+        // object accept the call. The retry runs on this node, because a forwarded call cannot
+        // carry the job.
         if let (Err(ObjectError::Refused(Refusal::PutsUndelivered(_))), Some(calling_job)) =
             (&response, calling_job)
             && Box::pin(self.job_queues.may_block_puts(&calling_job))
@@ -306,10 +308,11 @@ impl Objects {
             } => {
                 let mut key_parts =
                     vec![class.clone(), id.clone(), method.clone(), once_key.clone()];
-                // The job saves each call's result under this key, and replays the result if the
-                // call is repeated. The key includes the argument. So a call that reuses `once`
-                // with another argument is not replayed, but reaches the object, which refuses it.
-                // Exception: a `once` that contains the job's id is valid for any argument.
+                // The job saves each call's result under `key_parts`, and replays the result if the
+                // call is repeated. Add the argument to `key_parts`, so that a call that reuses
+                // `once` with another argument finds no saved result. That call reaches the object,
+                // which refuses it. Exception: a `once` that contains the job's id is valid for any
+                // argument.
                 if !once_key.contains(&job_run.job.id.to_string()) {
                     key_parts.extend(argument.clone());
                 }

@@ -18,7 +18,7 @@ use ringfort_proto::app::PackageId;
 
 const INDEX_FILE: &str = "index.html";
 /// The fallback page for client-side routes. A single-page app needs it if its `index.html` is
-/// prerendered.
+/// prerendered with the home page's content, and so does not suit other routes.
 const SPA_SHELL_FILE: &str = "200.html";
 /// Smaller files are not compressed, because they fit into one packet anyway.
 const GZIP_BYTES_MIN: usize = 1024;
@@ -63,8 +63,8 @@ pub struct ResolvedPath<'p> {
 
 pub enum Target<'p> {
     File(&'p Asset),
-    /// The path has no file of its own. This is the `200.html` or `index.html` of the nearest
-    /// parent directory, whose script does the routing in the browser.
+    /// The path has no file of its own. The asset is the `200.html` or `index.html` of the nearest
+    /// parent directory. That page's script does the routing in the browser.
     SpaFallback(&'p Asset),
     /// The app's `404.html`. An app that has this file is assumed to do no client-side routing.
     NotFoundPage(&'p Asset),

@@ -1,7 +1,7 @@
 //! Implements `ctx.fetch`, the JavaScript function with which the app sends requests to external
-//! servers. A server needs three things. The app's manifest declares its name. An admin sets its
-//! address and secret. The machine's setting `may_call` allows its host. The app never sees the
-//! secret.
+//! servers. The app can call a server only if three conditions hold: the app's manifest declares
+//! the server's name, an admin has set its address, and the machine's setting `may_call` allows its
+//! host. The admin can also set a secret for the server, which the app never sees.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -43,8 +43,9 @@ const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
 /// The timeout of an outgoing request from the app's HTTP handler. It is below the handler's own
 /// time limit, so that the app can still catch the error.
 const HANDLER_FETCH_TIMEOUT: Duration = Duration::from_secs(8);
-/// The timeout of an outgoing request from a background job. It is below the time limit for
-/// handling a sink's events (changes in buckets), so that the app can still catch the error.
+/// The timeout of an outgoing request from a background job. One kind of job delivers a sink's
+/// events (changes in buckets) to the app. The timeout is below that job's time limit, so that the
+/// app can still catch the error.
 const JOB_FETCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// The HTTP statuses that mean that a server, or its proxy, is temporarily unavailable.
 const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];
@@ -420,7 +421,7 @@ impl ExternalServers {
             headers.push((header, format!("{scheme}{secret}")));
         }
 
-        // A TRACE response would echo the secret back to the app.
+        // Refuse TRACE, because its response would echo the secret back to the app.
         let method = method
             .parse()
             .ok()

@@ -318,8 +318,8 @@ impl<'p> SetupPlan<'p> {
             .map(|(field, _)| field.clone());
         let criticality = bucket.criticality;
 
-        // The app's code relies on the bucket's kind, so set it even if the manifest omits it.
-        // Other omitted settings keep their current values.
+        // The app's code relies on the bucket's kind. So if the manifest omits the kind, require
+        // the default kind. Other omitted settings keep their current values.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
         let existing_definition = self
             .state

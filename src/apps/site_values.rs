@@ -3,8 +3,8 @@
 //!
 //! This is a three-way merge of the site value, the previous manifest (applied last) and the new
 //! manifest. A site value that differs from the previous manifest is an admin's change. It is kept
-//! unless the new manifest changes the same setting. A changed address (such as a sink's URL) is
-//! kept even then, because the app's vendor cannot know the site's addresses.
+//! unless the new manifest changes the same setting. An admin's change to an address, such as a
+//! URL, is kept even then, because the app's vendor cannot know the site's addresses.
 
 use ringfort_base::units;
 use ringfort_proto::app::export_name_of;
@@ -277,8 +277,8 @@ impl<'s> SiteOverrides<'s> {
         }
 
         // Some settings describe the imported file, such as its format. If the site keeps its own
-        // address, it imports its own file. It then keeps its changes to these settings too,
-        // whatever the new manifest declares.
+        // address, it imports its own file. The site's changes to these settings must then be kept
+        // too. Passing `old` in place of `new` achieves that: the manifest appears unchanged.
         let file_settings = [&site, &old, if keeps_address { &old } else { &new }];
         self.merge_file_settings(&resource_label, file_settings, &mut merged);
 
@@ -504,8 +504,9 @@ impl<'s> SiteOverrides<'s> {
         let was_removed = |bucket: &mut String| {
             previous_sink.buckets.contains(bucket) && !site.buckets.contains(bucket)
         };
-        // If an admin has removed a bucket from the sink, it stays removed. But deleting a bucket
-        // also removes it from the sink, and in that case the manifest may add it again.
+        // If an admin has removed a bucket from the sink, it stays removed. The exception is a
+        // bucket that no longer exists: its deletion removed it from the sink, so the manifest may
+        // add it again.
         let stays_removed =
             |bucket: &mut String| was_removed(bucket) && self.state.buckets.contains_key(bucket);
         if merged.buckets.extract_if(.., stays_removed).count() > 0 {

@@ -284,8 +284,8 @@ impl Source {
     }
 
     /// Returns the constant parts of the string literal that built `message`. Searches the code at
-    /// the two innermost stack frames. The grouping of crash reports ignores line numbers, so it
-    /// needs these parts to distinguish the errors of one function.
+    /// the two innermost stack frames. Crash reports are grouped without regard to line numbers, so
+    /// only these parts distinguish two errors that the same function throws.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
         // Check two frames: for a subclass of `Error`, the first frame is its constructor.
         stack
@@ -303,8 +303,8 @@ impl Source {
     }
 
     /// Returns `text` if it is a complete string literal in the app's code or the prelude. A
-    /// substring match is not enough, because a device's short id could occur in the code by
-    /// chance.
+    /// substring match is not enough: private data, such as a short device id, could occur in the
+    /// code by chance and would then be revealed.
     pub(crate) fn find_literal<'t>(&self, text: &'t str) -> Option<&'t str> {
         let quoted_forms = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
         let mut sources = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));

@@ -193,7 +193,7 @@ impl Host {
     }
 
     pub async fn log(&self, cursor: Cursor) -> LogView {
-        // No app has ever been deployed, so no peer has a log.
+        // Revision 0 means that no app has ever been deployed, so no node has a log.
         if self.control.state().sections.app.revision == 0 {
             return LogView::default();
         }
@@ -521,9 +521,9 @@ impl Subsystem for Host {
             return vec![Finding::new(Code::AppFailing, this_node, cause, remedy)];
         }
 
-        // Calls and failures are counted per period. The current period may be only seconds old, so
-        // first check the sum of the current and the previous period. Then check each period
-        // separately.
+        // Calls and failures are counted per period. The current period may be only seconds old,
+        // and hold too few calls to judge. So first check the sum of the current and the previous
+        // period. Then check each period separately.
         let counts_to_check = [
             stats.current_period_counts.plus(&previous_period_counts),
             stats.current_period_counts,

@@ -54,8 +54,8 @@ impl PackageStore {
     }
 
     /// Records a package's declared buckets in the cluster's replicated state, which protects them
-    /// from removal. This requires data format level 4. At a lower level, does nothing and does not
-    /// raise the level.
+    /// from removal. This requires the cluster's data format to be at level 4 or higher. At a lower
+    /// level, this function does nothing; it never raises the level.
     pub(crate) async fn record_declared_buckets(&self, package: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
         if state.level() < FormatLevel::FOUR || state.sections.app_buckets.contains_key(&package.id)

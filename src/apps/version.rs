@@ -51,9 +51,9 @@ use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// The limit for each of two kinds of extra process. One kind is a role's replaced processes that
-/// are still finishing their jobs. The other kind runs a single job in isolation. The limit is low
-/// because each process may hold a full heap.
+/// The maximum number of replaced processes per role that may still be finishing their jobs. The
+/// same limit applies separately to the processes that run a single job in isolation. The limit is
+/// low because each process may hold a full heap.
 const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -75,9 +75,10 @@ pub(crate) type CallReceiver = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 /// The sending end of each role's call queue. The map is empty for a package without code.
 pub(crate) type CallQueues = BTreeMap<Role, mpsc::Sender<Call>>;
 
-/// The counts that decide on an automatic rollback: first for calls, then for the timers of stored
-/// objects. A rollback requires failures from more than one sender, such as a device. With a
-/// combined count, one failing device and its own object's timer would count as two senders.
+/// The counts that determine whether the app is rolled back automatically. Index 0 counts calls,
+/// and index 1 counts the timer runs of stored objects. A rollback requires failures from more than
+/// one sender, such as a device. With a combined count, one failing device and its own object's
+/// timer would count as two senders.
 pub(crate) type RollbackCounts = [CallCounts; 2];
 
 pub(crate) struct Version {
@@ -104,10 +105,10 @@ pub(crate) struct Version {
 pub(crate) struct VersionStats {
     /// Whether callers who are not signed in (visitors) can call the app.
     has_visitors: bool,
-    /// The call and failure counts since this version started. They decide on an automatic
+    /// The call and failure counts since this version started. They can trigger an automatic
     /// rollback.
     pub(crate) rollback_counts: RollbackCounts,
-    /// The call and failure counts of the current period. They decide on the alarm about a failing
+    /// The call and failure counts of the current period. They can raise the alarm about a failing
     /// app. [`crate::host::Host`] resets them at the end of each period.
     pub(crate) current_period_counts: CallCounts,
     pub(crate) stats_by_export: BTreeMap<String, HandlerStats>,
@@ -186,7 +187,8 @@ impl Version {
             .keys()
             .map(|name| format!("{}{name}", rights::DOCUMENT_PREFIX));
         // An area is a bucket or document that the caller may access. An empty list would grant
-        // access to all data. So always add the app's own caller name, which matches no bucket.
+        // access to all data. To keep the list non-empty, add `caller_name` as a dummy area that
+        // matches no bucket.
         let area_names = manifest
             .buckets
             .keys()
@@ -316,8 +318,8 @@ impl Version {
             // held. The old process then drains: it finishes its running calls.
             //
             // Queue workers postpone the replacement while too many old processes are draining.
-            // That is safe for them: a job that blocks on such a lock times out, and is rerun in
-            // isolation. Tasks and sink consumers have no such fallback.
+            // Postponing is safe for queue workers: a job that blocks on such a lock times out, and
+            // is rerun in isolation. Tasks and sink consumers have no such fallback.
             let is_replaceable = || {
                 role != Role::QueueWorkers
                     || drain_tasks
@@ -456,8 +458,8 @@ impl Version {
     ) -> BoxFuture<'static, Response<Bytes>> {
         let invalid_request = || Box::pin(future::ready(messages::invalid_request_response()));
         let server_target = path.strip_prefix(messages::SERVER_PATH_PREFIX);
-        // Methods may only send reads to the API, because they must have no side effects. A
-        // method's result is discarded if the write of its object's state conflicts with another
+        // Refuse a method's writes and its requests to external servers. A method must have no side
+        // effects, because its run is discarded if saving its object's state conflicts with another
         // write.
         if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
             return invalid_request();
@@ -573,8 +575,9 @@ impl Version {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::CodeFailed(_)) || call.work.role().runs_jobs(),
         };
-        // `has_failed` can be false after an uncaught error from a nested request, because such an
-        // error must not cause a rollback. The statistics must still not label that call a success.
+        // Label every `Err` as unsuccessful, even if `has_failed` is false. For example, an
+        // uncaught error from a nested request can leave `has_failed` false, because it must not
+        // cause a rollback.
         let result_label = match outcome {
             Err(CallError::NestedRequestFailed { status: 429 })
                 if call.sender_id.is_some_and(is_visitor_id) =>
@@ -615,10 +618,9 @@ impl Version {
             .or_default()
             .record_call(has_failed, duration);
 
-        // Record the failed nested request as the cause of this failure, with two exceptions.
-        // Status 500 comes from a failed method, and the method's own process reports that failure.
-        // And once a job's caller has stopped waiting, all of the job's requests are refused
-        // anyway.
+        // Record the failed nested request as the cause of this failure. Skip status 500: it comes
+        // from a failed method, whose own process reports the failure. Also skip a job whose caller
+        // has stopped waiting, because this node refuses all of that job's requests.
         if let Err(CallError::NestedRequestFailed { status }) = outcome
             && has_failed
             && status != 500

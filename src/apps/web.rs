@@ -1,5 +1,6 @@
 //! Applies rate limits to the users and anonymous visitors of the app's web pages, and decides how
-//! long their live streams stay open (ADR 51). `http::web` handles the browsers' HTTP requests.
+//! long their live streams stay open (see `docs/internals/adr/0051-pages.md`). A live stream sends
+//! a bucket's changes to a client. `http::web` handles the browsers' HTTP requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -102,8 +103,9 @@ impl Web {
     /// Like [`Self::pages`], but first waits for any app version that is still loading. The browser
     /// may already have received a page of that version from another node.
     pub async fn latest_pages(&self) -> Result<Arc<Pages>, CallError> {
-        // Check only this node's copy of the cluster state for an app. Unlike a device's call, this
-        // request is open to anybody, so it must not cause a query to the Raft leader.
+        // Use only this node's copy of the cluster state to check whether an app is deployed.
+        // Unlike a device's call, this request is open to anybody, so it must not cause a query to
+        // the Raft leader.
         self.control
             .state()
             .sections

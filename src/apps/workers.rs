@@ -173,7 +173,7 @@ impl Workers {
     }
 
     /// Waits for a job and runs it. The request that reports the job's outcome can also lease the
-    /// next job. Continues with each such job until there is none.
+    /// next job. If it does, that job runs next, and so on until a report leases no job.
     async fn process_jobs(
         &self,
         queue_name: &str,
@@ -288,8 +288,8 @@ impl Workers {
             && !self.stopping.has_begun()
         {
             let options = take_options();
-            // This request may lease a job even if it fails. So after a failure, retry only the
-            // report (below), and lease no further job.
+            // `report_and_take` may lease a job even if it returns an error, so repeating it could
+            // lease several jobs. After an error, retry only the report (below).
             if let Ok(next_job) = self
                 .queues
                 .report_and_take(queue, &receipt, report.clone(), &options)

@@ -17,15 +17,16 @@ use ringfort_runtime::error::NodeError;
 /// The number of package bytes in each line of the backup, before base64 encoding.
 const PACKAGE_BYTES_PER_LINE: usize = 64 * 1024;
 
-/// Reads, checks and deploys app packages. The crate `apps` implements this trait. It depends on
-/// this crate, so this crate cannot call it directly.
+/// Reads, checks and deploys app packages. The crate `apps` implements this trait. A direct call
+/// would be a dependency cycle, because `apps` depends on this crate.
 pub trait AppPackages: Send + Sync {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>>;
     /// Checks that this machine is allowed to run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
     /// Deploys the package and returns true. If the cluster already has a different package,
     /// changes nothing and returns false. `paused_job_names` lists the background jobs (tasks,
-    /// sources and sink consumers) that the package does not declare. Those jobs are paused.
+    /// sources and sink consumers) that must stay paused, because the package no longer declares
+    /// them.
     fn restore<'a>(
         &'a self,
         caller: &'a Caller,

@@ -1,8 +1,8 @@
 //! Locks the buckets that a restore fills. Each bucket is closed to clients at the start, and
 //! reopened once it is complete. A restore may take several attempts: a later attempt resumes an
-//! interrupted one. The restore is recorded in the control state (the cluster's Raft-replicated
-//! configuration) as a hidden, empty bucket, called the marker. The rules are in
-//! `proto::control::restore`.
+//! interrupted one. The control state (the cluster's Raft-replicated configuration) records each
+//! unfinished restore in the form of a hidden, empty bucket. That bucket is called the marker. The
+//! rules are in `proto::control::restore`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -82,8 +82,9 @@ pub(super) struct RestoreLock {
     /// The existing bucket that the restore replaces in its last step. Like the target buckets, it
     /// is closed during the restore. The restore never writes to it.
     pub(super) replaced_bucket: Option<String>,
-    /// Whether this attempt continues a restore that has already opened some buckets. If so, the
-    /// definitions (users, tasks and so on) are restored, and only `partial_buckets` remain.
+    /// Whether this attempt continues a restore that has already opened some buckets. If so, an
+    /// earlier attempt has restored the definitions (users, tasks and so on), and only
+    /// `partial_buckets` remain to be filled.
     pub(super) is_resumed: bool,
 }
 
@@ -172,8 +173,9 @@ impl RestoreLock {
             )
             .await?;
 
-        // Someone may have created a bucket with a target's name since the restore was planned.
-        // That bucket may hold acknowledged writes, so reopen it and give up.
+        // Since the restore was planned, someone may have created a bucket with a target's name.
+        // The command above has closed that bucket, but it may hold acknowledged writes. In that
+        // case, reopen it and abort the restore.
         backups.control.raft.catch_up().await?;
         let state = backups.control.state();
         let is_name_taken = |name: &&String| {
@@ -194,10 +196,10 @@ impl RestoreLock {
         Ok(lock)
     }
 
-    /// Waits until the replaced bucket can no longer be written. A node that does not yet know that
-    /// the bucket is closed still accepts writes, so such nodes must be too few to form a write
-    /// quorum. Otherwise they could acknowledge a write to the old bucket, even after the restore,
-    /// and that write would be lost. Fails after [`CLOSE_TIMEOUT`].
+    /// Waits until the replaced bucket can no longer be written. A node accepts writes until it
+    /// learns that the bucket is closed. So this waits until the unaware nodes are too few to form
+    /// a write quorum. A quorum of them could acknowledge a write to the replaced bucket even after
+    /// the restore, and that write would be lost. Fails after [`CLOSE_TIMEOUT`].
     pub(super) async fn wait_until_replaced_bucket_closed(&self) -> Result<(), NodeError> {
         let view = self.backups.control.view();
         let Some(bucket_name) = &self.replaced_bucket else {
@@ -334,7 +336,8 @@ impl RestoreLock {
         new_record
             .closed_buckets
             .retain(|name| !filled_buckets.contains_key(name));
-        // If an admin has removed all the unfilled buckets, the restore is complete.
+        // No closed bucket remains if an admin has removed all the unfilled buckets. The restore is
+        // then complete.
         if new_record.closed_buckets.is_empty() {
             return self.finish(filled_buckets).await;
         }

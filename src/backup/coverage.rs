@@ -27,7 +27,7 @@ const POLL_INTERVAL_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
 /// The delay of the first default backup, counted from the first write or the node's start. A
 /// default backup is stored in the data directory because no other destination is configured. The
 /// delay lets the cluster store more than its first key, and lets a newly installed release pass
-/// its trial period.
+/// its trial period (in which it may be rolled back).
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(300);
 /// How long a cluster may have data and no backup before the backup counts as missing. This is long
 /// enough for several nodes to attempt a backup.
@@ -76,8 +76,8 @@ struct PollResult {
 /// times are wall clock times.
 #[derive(Debug, Clone, Copy, Default)]
 struct CoverageTracker {
-    /// Since when the cluster has needed backups, because it has data and automatic backups are on.
-    /// Initially the time of the node's start.
+    /// The time at which the cluster began to need backups. It needs them while it has data and
+    /// automatic backups are on. Initially the time of the node's start.
     backup_needed_since_ms: u64,
     last_checked_ms: u64,
     has_data: bool,
@@ -138,8 +138,8 @@ impl CoverageTracker {
 
     /// When this node should make a default backup, or `None` if it should make none. The nodes
     /// take turns: `rotation_position` is this node's zero-based turn, and `scheduled_ms` is the
-    /// regular time of its next backup. If the cluster has no recent backup, the nodes start
-    /// earlier, but still one after another.
+    /// regular time of its next backup. If the cluster has no recent backup, the nodes start ahead
+    /// of schedule, one `FIRST_BACKUP_DELAY` apart.
     fn default_backup_due_ms(&self, rotation_position: u64, scheduled_ms: u64) -> Option<u64> {
         let poll = self
             .last_poll
@@ -243,7 +243,8 @@ impl Backups {
         let mut tracker = self.coverage.tracker.lock();
         tracker.has_data = has_data;
         // `has_data` is based on key counts, which lag behind the writes. A count of zero therefore
-        // describes the time of the previous check, not the present.
+        // shows only that there was no data at the previous check. So advance
+        // `backup_needed_since_ms` to that check, not to the present.
         let previous_check_ms = std::mem::replace(&mut tracker.last_checked_ms, now_ms);
         if !are_backups_enabled || !has_data {
             tracker.backup_needed_since_ms = previous_check_ms;
@@ -277,8 +278,8 @@ impl Backups {
         schedule.newest_backup_ms(times.into_iter().filter(|at_ms| *at_ms > 0), now_ms)
     }
 
-    /// Records the machines' reports. If some machines did not respond, the previous poll fills the
-    /// gap: its newest backup and its `has_configured_destination` still count.
+    /// Records the machines' reports. If some machines did not respond, the previous poll's
+    /// `newest_backup_ms` and `has_configured_destination` still count.
     pub(super) fn record_poll(&self, machines: &[MachineBackups], have_all_responded: bool) {
         let now_ms = WallTime::now().as_millis();
         let mut tracker = self.coverage.tracker.lock();

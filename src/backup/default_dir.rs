@@ -2,7 +2,8 @@
 //! stores in its data directory if no other destination is configured. All calls block.
 //!
 //! Three rules apply, in order of priority:
-//! 1. Writes come first. Backups are deleted before the node would refuse writes for lack of space.
+//! 1. Client writes come first. Backups are deleted before the node would refuse writes for lack of
+//!    space.
 //! 2. The preferred backup is never deleted to make room for a new backup, because the new backup
 //!    may fail. The preferred backup is normally the newest one that contains stored values.
 //! 3. The total size, including the file being written, stays within the setting `backup_space`.
@@ -23,9 +24,9 @@ use ringfort_config::shared::DEFAULT_BACKUP_DIR;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::space;
 
-/// Writes are refused when the free space falls below a reserve. Within this margin above the
-/// reserve, even the preferred backup is deleted. At full speed, the node writes about this much
-/// between two checks of the free space.
+/// Writes are refused when the free space falls below a reserve. Even the preferred backup is
+/// deleted if the free space would otherwise be less than the reserve plus this margin. At full
+/// speed, the node writes about this much between two checks of the free space.
 const CRITICAL_MARGIN_BYTES: u64 = 32 << 20;
 
 #[derive(Clone)]
@@ -83,8 +84,8 @@ impl Usage {
         };
         let free_without_others = self.free_bytes + other_sizes.iter().sum::<u64>();
 
-        // If other data has filled the disk, writes would still be refused after deleting every
-        // backup. Enforce only `backup_space` then.
+        // If other data has filled the disk, even deleting every backup would not let writes
+        // resume. In that case, enforce only the `backup_space` limit.
         if free_without_others + preferred_size <= self.write_reserve {
             return count_backups_to_delete(
                 other_sizes,
@@ -130,8 +131,8 @@ impl Backups {
 }
 
 impl DefaultDir {
-    /// Measures the directory. Also records its size as reclaimable space, which the disk-full
-    /// forecast uses.
+    /// Measures the directory. Also records its size as reclaimable space, for the forecast of when
+    /// the disk will be full.
     pub fn usage(&self) -> io::Result<Usage> {
         let used_bytes = files::total_bytes(&self.path)?;
         self.disk.set_reclaimable_bytes(used_bytes);
@@ -250,7 +251,8 @@ impl DefaultDir {
     }
 
     /// The paths and sizes of the backups, the least valuable first. The last is the preferred
-    /// backup: the newest that contains bucket data and is not dated in the future.
+    /// backup. Normally that is the newest backup that contains stored values and is not dated in
+    /// the future.
     fn ranked_backups(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
         let now_ms = WallTime::now().as_millis();
         let mut backups = Vec::new();

@@ -26,8 +26,8 @@ impl Write for SharedBuffer {
     }
 }
 
-/// Encrypts a stream. After an error, the output lacks its final chunk, so no reader can mistake
-/// the file for a complete backup.
+/// Encrypts a stream. After an error, the output lacks the final chunk that the `age` format
+/// requires. So no reader can mistake the file for a complete backup.
 pub(super) fn encrypt_stream(keys: &[AgeKey], mut plaintext: BodyChunks) -> io::Result<BodyChunks> {
     let ciphertext = SharedBuffer::default();
     let mut writer = age_key::encrypt(keys, ciphertext.clone())?;

@@ -1,6 +1,7 @@
 //! Saves and restores buckets that hold files instead of values. A backup lists the files and reads
-//! their chunks. Without a snapshot, a client may replace a file while the backup reads it. The
-//! backup then starts that file again. A restore uploads each file as a client would.
+//! their chunks. If the backup does not read from a snapshot, a client may replace a file while it
+//! is being read. The backup then saves the file again, in its new version. A restore uploads each
+//! file as a client would.
 
 use std::collections::VecDeque;
 use std::io;
@@ -188,8 +189,9 @@ async fn save_file(
     Ok(writer)
 }
 
-/// Checks each file of a backup against its SHA-256, before the restore changes anything. Holds the
-/// current file's upload options, which have the expected SHA-256, and its running hash.
+/// Checks each file of a backup against its SHA-256, before the restore changes anything. The tuple
+/// holds the current file's upload options (with the expected SHA-256), and the hash of its content
+/// so far.
 #[derive(Default)]
 pub(super) struct FileVerifier(Option<(UploadOptions, IncrementalSha256)>);
 
@@ -257,8 +259,8 @@ impl Uploader {
                 .as_ref()
                 .ok_or_else(damaged_error)?
                 .blocking_send(Ok(decode_base64(text)?.into()));
-            // The send fails only if the upload has ended early. Wait for the upload to get its
-            // error.
+            // The send fails only if the upload has ended early. Wait for the upload, in order to
+            // return its error.
             return send_result.or_else(|_ended| self.wait_for_uploads(0));
         }
 

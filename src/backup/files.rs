@@ -162,8 +162,8 @@ pub(super) fn create(path: &Path, is_in_data_dir: bool) -> io::Result<File> {
         .open(path)
 }
 
-/// Renames a complete backup to its final name, and deletes the old backups that exceed the
-/// schedule's retention limit.
+/// Renames a complete backup to its final name, and writes its sidecar if it is encrypted. Then
+/// deletes the old backups that exceed the schedule's retention limit.
 pub(super) fn publish(
     schedule: &Schedule,
     identity: &NodeIdentity,
@@ -182,8 +182,8 @@ pub(super) fn publish(
     }
 
     fs::rename(partial_path, &path)?;
-    // The rename must be durable before an old backup is deleted. Ignore the errors by which some
-    // network file systems report that they cannot sync a directory.
+    // The rename must be durable before an old backup is deleted. Some network file systems cannot
+    // sync a directory, so ignore the errors that they return for it.
     match File::open(&schedule.dir)?.sync_all() {
         Err(error)
             if matches!(
@@ -200,8 +200,8 @@ pub(super) fn publish(
     prune_superseded(schedule, identity, new_summary)
 }
 
-/// Deletes the backups that exceed the retention limit (the setting `backup_keep`), which an admin
-/// may have lowered. This runs before the next backup, which may need the freed space.
+/// Deletes the backups that exceed the retention limit (the setting `backup_keep`). There may be
+/// some if an admin has lowered the limit. Call this before a backup that needs the space.
 pub(super) fn prune(schedule: &Schedule, identity: &NodeIdentity, now_ms: u64) -> io::Result<()> {
     let local_backups = list_local_backups(&schedule.dir, identity)?;
     let newest = local_backups

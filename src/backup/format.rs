@@ -50,9 +50,9 @@ use ringfort_proto::sources;
 /// numbers. Format 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`.
 /// Format 5 adds `archives`.
 pub const NEWEST_FORMAT: u32 = 5;
-/// The format version that is written if the backup has no `archives` line. Older clusters can then
-/// still restore the backup. Restoring archives needs data format level 4 in the cluster, which is
-/// a separate numbering from the backup format versions.
+/// A backup without an `archives` line declares this format version, so that older clusters can
+/// still restore it. To restore archives, a cluster must be at level 4 of its own data formats.
+/// Those levels are unrelated to the backup format versions.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
 
 /// The longest line. It must fit the largest value that merging replicas can produce, encoded in
@@ -95,7 +95,7 @@ pub struct SavedConfiguration {
     /// Sink definitions without their secrets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sinks: BTreeMap<String, sink::Document>,
-    /// Cluster settings, except passwords and addresses that contain a secret.
+    /// Cluster settings. Passwords are omitted, and so are addresses that contain a secret.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
     /// Every bucket that some deployed version of the app was allowed to write to. App objects
@@ -169,8 +169,8 @@ pub enum Record {
     Versions {
         highest_ms: u64,
     },
-    /// Ends the values of a `register` bucket. The values that follow are its refused writes. These
-    /// had an outdated fencing token, and were retained for recovery.
+    /// Ends the values of a `register` bucket. The values that follow are its refused writes. Those
+    /// are writes that were refused for an outdated fencing token, and retained for recovery.
     Refused {
         register: String,
     },
@@ -254,8 +254,9 @@ pub enum Line<'l> {
 pub(super) struct Position {
     pub byte_offset: u64,
     pub line_count: u64,
-    /// A fast hash of all earlier lines. A later pass over the file can thus verify a range of
-    /// lines without reading to the end: it compares this hash at the end of the range.
+    /// A fast hash of all earlier lines. It lets a later pass verify a range of lines without
+    /// reading the whole file. At the end of the range, that pass compares its hash with the first
+    /// pass's.
     digest: u64,
 }
 

@@ -1,7 +1,8 @@
 //! Streams a backup of everything that users and devices have stored, from any node and without
 //! interrupting service. Each key is read from a read quorum, so the backup contains every write
 //! that was acknowledged before it began. If the cluster has an app or a queue, the backup reads
-//! from a snapshot. Pending work moves between keys there, so a plain scan could miss it.
+//! from a snapshot. Apps and queues move pending work from one key to another, so a scan of the
+//! live data could miss that work.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -84,7 +85,7 @@ pub struct NewBackup {
     /// Set once the first value or file content is written. Until then, the backup has only
     /// definitions.
     has_values: Arc<OnceLock<()>>,
-    /// The backup is listed as running as long as this handle exists.
+    /// While this handle exists, the backup is listed as running.
     _job: Arc<Job>,
     /// The estimated size of the values before compression.
     uncompressed_bytes: u64,
@@ -250,8 +251,8 @@ impl Backups {
     ) -> Result<NewBackup, NodeError> {
         let mut backup = Box::pin(self.spawn_backup_task(caller, excluded_buckets)).await?;
 
-        // Reload the settings by applying an empty change. An admin may have just set an encryption
-        // key on another machine.
+        // Reload the settings, because an admin may have just set an encryption key on another
+        // machine. Applying an empty change triggers the reload.
         self.configuration.change_machine_config(|_| {});
         let keys = &self.configuration.current().backup_keys;
         if !keys.is_empty() {
@@ -531,9 +532,9 @@ async fn save_planned_bucket(
     Ok(writer)
 }
 
-/// Writes a bucket's header and values. If `min_timestamp` is given, a [`Record::Versions`] line
-/// follows with the highest version timestamp of the values. That timestamp is at least
-/// `min_timestamp`, the bucket's lower bound for new versions.
+/// Writes a bucket's header and values. `min_timestamp` is the bucket's lower bound for new version
+/// timestamps. If it is given, a [`Record::Versions`] line follows. That line holds the highest
+/// version timestamp of the values, or `min_timestamp` if that is higher.
 async fn save_bucket(
     mut writer: Writer,
     header: Record,

@@ -13,8 +13,9 @@ use ringfort_store::partition::open::DiskStore;
 /// How long a node counts as busy after a request or a write. Requests are so short that a check
 /// for active requests alone would miss most of them.
 const BUSY_WINDOW: Duration = Duration::from_secs(1);
-/// The maximum pause after each chunk of the backup. If a chunk took longer than this, the backup
-/// was waiting for another node and did not load this node.
+/// The maximum pause after each chunk of the backup. A pause normally lasts as long as the chunk
+/// took. But a chunk that took longer than this was waiting for another node, not using this node's
+/// resources.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Throttle {

@@ -13,8 +13,8 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind, PartitionBy};
 use ringfort_runtime::control::view::View;
 use ringfort_store::partition::open::DiskStore;
 
-/// The fixed cost of saving or restoring one row, expressed as the number of data bytes that take
-/// equally long. A bucket's weight is its size in bytes plus this cost for each row.
+/// The fixed cost of saving or restoring one row, in bytes: the overhead of a row takes as long as
+/// processing this much data. A bucket's weight is its size in bytes plus this cost for each row.
 pub(super) const ROW_WEIGHT: u64 = 500;
 /// A bucket up to this weight counts as small. It is saved in about a second.
 const SMALL_BUCKET_WEIGHT_MAX: u64 = 50_000_000;
@@ -38,9 +38,9 @@ impl PlannedBucket {
 }
 
 /// The buckets to save, in order. Queues, buckets of app objects (the app's persistent state) and
-/// small buckets come first, because a restore needs them first. File buckets precede other large
-/// buckets. That leaves less time for a file to be deleted, and a deleted file is much slower to
-/// read from the backup's snapshot.
+/// small buckets come first, because a restore needs them first. Among the large buckets, file
+/// buckets come first. The reason is that a file is much slower to read from the backup's snapshot
+/// once a client has deleted it. Saving the files early leaves less time for such deletions.
 pub(super) fn select_buckets(
     view: &View,
     store: &DiskStore,
@@ -50,7 +50,8 @@ pub(super) fn select_buckets(
     let mut planned_buckets = Vec::new();
 
     // Skip a bucket that a restore is still filling, because its partial content would look
-    // complete in the backup.
+    // complete in the backup. A bucket that a restore will replace still has its complete old
+    // content, so it is saved.
     let is_complete =
         |name| view.check_not_restoring(name).is_ok() || view.state.is_being_replaced(name);
     for (name, bucket) in view

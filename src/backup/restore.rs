@@ -1,6 +1,6 @@
 //! Restores a backup into a new cluster, or one of its buckets into a running cluster. The whole
-//! file is checked before anything changes, and existing data is replaced only on request. Clients
-//! get 503 for each bucket until its values are back. Such a bucket is called closed. The restore
+//! file is checked before anything changes, and existing data is replaced only on request. A bucket
+//! is closed until its values are restored, which means that clients get 503 for it. The restore
 //! opens each bucket as soon as the bucket is complete.
 
 mod contents;
@@ -269,8 +269,9 @@ impl Backups {
             "",
             &targets,
         ) {
-            // An unfinished restore can be resumed only from the same backup. The file has not been
-            // read yet, so this backup may still be the same one. Do not refuse yet.
+            // An unfinished restore can be resumed only from the backup that it began with. But the
+            // file has not been read yet, so the backup time above is empty and cannot match.
+            // Therefore ignore `OtherBackup` here.
             Ok(_) | Err(restore::RestoreRefusal::OtherBackup(_)) => Ok(()),
             Err(refusal) => Err(refusal_error(refusal)),
         }
@@ -352,8 +353,8 @@ impl Backups {
             || has_archives
             || (options.creates_cluster_copy() && !are_definitions_restored)
         {
-            // These restores need level 4 of the cluster's data formats. Raising the level is
-            // irreversible, so first check that the restore will not be refused.
+            // In each of these cases, the cluster must be at level 4 of its data formats. Raising
+            // the level is irreversible, so first check that the restore will not be refused.
             self.check_restorable(&options).await?;
             self.control
                 .ensure_format_level(caller, FormatLevel::FOUR)
@@ -435,8 +436,8 @@ impl Restore {
 
     /// Ends a failed attempt, and returns the error for its caller.
     async fn abort(&self, error: NodeError) -> NodeError {
-        // Unwrap an import error to drop its line number, which would not help the user of a
-        // restore.
+        // Replace an import error with its cause. The import error only adds a line number, which
+        // is of no use for a restore.
         let error = if let NodeError::ImportInterrupted { source, .. } = error {
             source
         } else {
@@ -470,8 +471,8 @@ impl Restore {
 
         lock.wait_until_replaced_bucket_closed().await?;
 
-        // Two things must precede any restored setting, task or value: promoting the cluster or
-        // marking it as a copy, and setting up backup encryption.
+        // Two steps must come before any setting, task or value is restored. First, promote the
+        // cluster or mark it as a copy. Second, set up the encryption of its own backups.
         if options.promotes_cluster {
             backups.promote(caller).await?;
         } else if self.restores_definitions() {
@@ -487,9 +488,10 @@ impl Restore {
                 .submit(caller, Command::RecordFullRestore { at_ms: now_ms })
                 .await?;
 
-            // Restore the access tokens early, because devices retry after a 503 but give up after
-            // a 401. The exception is a restore that could not close its buckets. It restores the
-            // tokens after the values, so that devices cannot read half-filled buckets.
+            // Restore the access tokens early. A device with a known token gets 503 from a closed
+            // bucket and retries, but an unknown token gets 401 and the device gives up. If the
+            // buckets could not be closed, the tokens are restored after the values, so that
+            // devices cannot read half-filled buckets.
             if lock.has_closed_buckets() {
                 backups.restore_access(caller, contents, report).await?;
             }
@@ -661,8 +663,8 @@ impl Restore {
             (None, _) => runtime.block_on(lock.finish(&final_stage))?,
             (Some(_), None) if client_tx.is_closed() => return Err(NodeError::Unconfirmed),
             (Some(name), None) => {
-                // Suspend the app only now, because filling the replacement bucket did not affect
-                // it.
+                // Suspend the app only now, just before the switch. Filling the staging bucket,
+                // which will replace the bucket `name`, did not affect the app.
                 let has_app = backups
                     .control
                     .state()

@@ -15,8 +15,8 @@ use ringfort_store::space;
 /// Space for two segments of the store's journal (write-ahead log). The node refuses writes when
 /// its free space falls below a reserve. A backup leaves this much free on top of that reserve.
 const JOURNAL_HEADROOM_BYTES: u64 = 64 << 20;
-/// A backup also leaves room for one compaction of the storage index: the size of the index, but at
-/// most this much.
+/// A backup also leaves room for one compaction of the storage index. That room is the size of the
+/// index, capped at this value.
 const COMPACTION_HEADROOM_MAX: u64 = 512 << 20;
 
 /// Measures how much a backup may write into a directory.
@@ -53,9 +53,9 @@ impl SpaceBudget {
 
         let data_disk_space = space::measure(&self.data_dir)?;
 
-        // Equal device ids indicate a shared disk, and so does nearly equal free space. Btrfs
-        // subvolumes and ZFS datasets have separate device ids, but report the free space of their
-        // common pool.
+        // The two directories share a disk if their device ids are equal, or if their free space is
+        // nearly equal. The second test detects Btrfs subvolumes and ZFS datasets. Those have
+        // separate device ids, but report the free space of their common pool.
         let is_on_data_disk = self.dir.metadata()?.dev() == self.data_dir.metadata()?.dev()
             || backup_disk_space
                 .free_bytes

@@ -31,7 +31,7 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// How often a node checks whether a backup is due.
 const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The longest delay after repeated failures.
+/// The longest delay before a retry, however often the backup has failed.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(900);
 /// How often a node checks whether it must delete default backups to make room for client writes.
 /// Free disk space is measured at the same interval.
@@ -49,9 +49,9 @@ pub struct AttemptHistory {
     /// The expected size of the next backup. If `None`, the size of the newest backup file is
     /// assumed.
     expected_bytes: Option<u64>,
-    /// When `expected_bytes` was estimated. If that estimate exceeds the free space, every attempt
-    /// fails at once. The estimate is discarded after one backup interval, or when the data has
-    /// shrunk to 90 % of `data_bytes`.
+    /// When `expected_bytes` was estimated. An estimate that exceeds the free space makes every
+    /// attempt fail at once, so the estimate must expire. It is discarded after one backup
+    /// interval, or when the data has shrunk below 90 % of `data_bytes`.
     estimated_at: Instant,
     /// The size of the data at `estimated_at`.
     data_bytes: u64,
@@ -159,9 +159,9 @@ impl Backups {
         }
     }
 
-    /// The backup schedule as configured, even if it is not in effect. If the cluster was restored
-    /// as a copy of another, it writes no backups outside its data directory. It can still list and
-    /// read the configured directory.
+    /// The backup schedule as configured, even if it is not in effect. For example, a cluster that
+    /// was restored as a copy of another writes no backups outside its data directory. But it can
+    /// still list and read the configured directory.
     pub(super) fn schedule(&self) -> Option<Schedule> {
         self.configuration
             .current()
@@ -195,9 +195,9 @@ impl Backups {
         local_backup_times: Vec<u64>,
         now_ms: u64,
     ) -> Option<u64> {
-        // If this node has no backup yet, assume a time for its newest backup. The assumed time
-        // makes the first node start at once, and each other node wait for its slot in the
-        // schedule.
+        // If this node has no backup yet, `assumed_newest_ms` stands in for the time of its newest
+        // backup. The first node assumes 0, so it starts at once. Every other node assumes the time
+        // at which the schedule took effect, so it waits for its next slot.
         let slot @ (position, _) = self.schedule_slot();
         let schedule_age_ms = time::millis(
             MonotonicTime::from_millis(self.schedule_started_ms.load(Ordering::Relaxed)).elapsed(),
@@ -213,9 +213,10 @@ impl Backups {
         if !self.is_default_dir(&schedule.dir) {
             return Some(slot_ms);
         }
-        // If this node already has a backup for the current slot, wait for the next slot. Ignore an
-        // earlier time from `coverage`: its last poll of all nodes' backups may predate that
-        // backup.
+        // If this node already has a backup for the current slot, wait for the next slot.
+        // `coverage` may ask for an earlier time, but only because it has not seen that backup yet:
+        // it learns of backups by polling the nodes. So use `coverage` only to decide whether a
+        // backup is needed at all.
         if newest_ms.is_some() && slot_ms > now_ms {
             return self
                 .coverage
@@ -313,8 +314,9 @@ impl Backups {
         let now_ms = WallTime::now().as_millis();
         let started_at = MonotonicTime::now();
 
-        // Skip the backup during a restore, but still let the alarm for overdue backups fire. The
-        // restored buckets may already accept writes, and no backup covers those writes.
+        // Skip the backup during a full restore. Leave `last_up_to_date_ms` unchanged, so that the
+        // alarm for overdue backups can still fire. The alarm is justified: the restored buckets
+        // may already accept writes, and no backup covers those writes.
         if state.is_full_restore_unfinished() {
             return Ok(());
         }
@@ -333,7 +335,8 @@ impl Backups {
             return Ok(());
         }
 
-        // The partial file has a fixed name, so that failed attempts do not fill the disk.
+        // The partial file has a fixed name, so each attempt overwrites any leftover of the
+        // previous one. Failed attempts therefore cannot fill the disk.
         let partial_path = schedule.dir.join(format!(
             "ringfort-{}-{}.{}",
             identity.name,
@@ -417,7 +420,8 @@ impl Backups {
             let chunk_bytes = chunk.len() as u64;
             // If the disk fills up now, estimate the space needed as the bytes written so far plus
             // 10 %. Do not extrapolate to the whole backup, because buckets compress differently.
-            // An overestimate would block a backup that fits.
+            // Later attempts check this estimate first, so an overestimate would block a backup
+            // that fits.
             let needed_bytes = written_bytes + written_bytes / 10 + chunk_bytes;
             let disk_space = disk_space.clone();
             let write_chunk = move || {
@@ -523,8 +527,8 @@ impl Worker<Option<AttemptHistory>> for Backups {
     }
 }
 
-/// When the last cleanup of default backups ran, and its inputs: the setting `backup_space` and the
-/// time of the newest backup.
+/// The time of the last cleanup of default backups, and the two inputs that it used: the setting
+/// `backup_space` and the time of the newest backup.
 #[derive(Default)]
 pub struct LastCleanup(Option<(Instant, (DiskShare, Option<u64>))>);
 

@@ -10,7 +10,7 @@ pub struct Server {
     pub scheme: String,
     /// The host name or IP address, in lower case. An IPv6 address has no brackets.
     pub host: String,
-    /// The URL's port, or the default of HTTP or HTTPS.
+    /// The URL's port, or else the scheme's default port, if the scheme has a well-known one.
     pub port: Option<u16>,
 }
 

@@ -210,9 +210,9 @@ pub fn thread_limit() -> Option<ThreadLimit> {
     });
     let (limit, _) = limits.min_by_key(|(limit, current)| limit.saturating_sub(*current))?;
 
-    // When a limit blocks a new thread, older kernels count that in the process's cgroup. Newer
-    // kernels count it in the cgroup that sets the limit, which may be an ancestor. So add the
-    // ancestors' counts, although they may include other processes.
+    // When a limit blocks a new thread, older kernels count the refusal in the process's cgroup.
+    // Newer kernels count it in the cgroup that sets the limit, which may be an ancestor. So add
+    // the ancestors' counts, although they may include the refusals of other processes.
     let read_refusals =
         |group: &Path, name: &str| find_number(&read_kernel_file(group.join(name)), "max");
     let ancestor_refusal_count: u64 = groups

@@ -62,8 +62,8 @@ pub fn sha256_u64(parts: &[&[u8]]) -> u64 {
     u64::from_le_bytes(truncated)
 }
 
-/// A key for HMAC-SHA-256 (RFC 2104). It stores the hash states of the padded key, because
-/// computing them is half of the work for a short message.
+/// A key for HMAC-SHA-256 (RFC 2104). It caches the inner and outer SHA-256 states after the padded
+/// key has been hashed. For a short message, that saves half of the work.
 #[derive(Clone)]
 pub struct HmacKey {
     inner: Sha256,

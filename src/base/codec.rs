@@ -60,14 +60,14 @@ pub fn encode_checked_onto<T: Serialize>(
 /// Appends `value` as postcard, without a version or checksum.
 pub fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
     postcard::serialize_with_flavor(value, AppendToVec(bytes)).unwrap_or_else(|error| {
-        // Only a type that postcard cannot represent fails here. That is a bug, and the type's
-        // first test finds it.
+        // Only a type that postcard cannot represent fails here. That is a bug, and any test that
+        // encodes the type finds it.
         unreachable!("an encoded type must be representable: {error}")
     });
 }
 
-/// A postcard flavor (output sink) that appends to a `Vec`. postcard's built-in ways are slower:
-/// `to_extend` copies byte by byte, and the `Vec` flavor calls `memcpy` for each small number.
+/// A postcard flavor (output sink) that appends to a `Vec`. postcard's own alternatives are slower:
+/// `to_extend` copies byte by byte, and its `Vec` flavor calls `memcpy` for each small number.
 struct AppendToVec<'b>(&'b mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for AppendToVec<'_> {
@@ -93,8 +93,8 @@ impl postcard::ser_flavors::Flavor for AppendToVec<'_> {
     }
 }
 
-/// Like [`encode_checked`], with one allocation. Stops early and returns `None` if the result would exceed
-/// `bytes_max`.
+/// Like [`encode_checked`], with one allocation. Stops early and returns `None` if the output would
+/// exceed `bytes_max`.
 pub fn encode_checked_within<T: Serialize>(
     version: u8,
     context: &[u8],
@@ -135,8 +135,8 @@ pub fn verify(context: &[u8], bytes: &[u8]) -> Result<(), DecodeError> {
     Ok(())
 }
 
-/// Parses the output of [`encode_checked`] without verifying its checksum. Use it only for bytes that this
-/// process has encoded or verified.
+/// Parses the output of [`encode_checked`] without verifying its checksum. Use it only for bytes
+/// that this process has encoded or already verified.
 pub fn parse_verified<'b, T: Deserialize<'b>>(
     expected_version: u8,
     bytes: &'b [u8],

@@ -22,8 +22,9 @@ const HEAD_BYTES: u64 = 512;
 /// times, but nested layers multiply. Without a limit, a tiny upload could keep a node busy for
 /// days.
 const EXPANSION_MAX: u64 = 1100;
-/// The maximum expansion factor of an imported file. It is lower than [`EXPANSION_MAX`], because
-/// importing rows costs far more per byte than restoring a backup.
+/// The maximum ratio of decompressed to compressed size for an imported file. Other files, such as
+/// backups, get the higher [`EXPANSION_MAX`]. Importing rows costs far more per byte than restoring
+/// a backup.
 const IMPORT_EXPANSION_MAX: u64 = 250;
 /// Up to this decompressed size, a file may expand by any factor.
 const EXPANSION_CHECK_THRESHOLD_BYTES: u64 = 64 << 20;
@@ -40,8 +41,8 @@ const FORMATS: [(&[u8], &str, &str, &str); 7] = [
     (b"7z\xbc\xaf\x27\x1c", "7z", "7z", "7z x"),
 ];
 
-/// Like [`gunzip_reader`], but rejects other compression formats and archives. That error has the kind
-/// `InvalidData` and the message from [`unpack_advice`].
+/// Like [`gunzip_reader`], but fails on an archive or a compression format other than gzip. The
+/// error has the kind `InvalidData` and the message from [`unpack_advice`].
 pub fn decompressing_reader<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let (head, content) = peek(gunzip_reader(reader)?)?;
     match unpack_advice(&head) {
@@ -205,7 +206,7 @@ struct GzipLayer<R> {
     decoder: MultiGzDecoder<R>,
     /// How many bytes this layer has produced.
     output_bytes: u64,
-    /// How many bytes have been read from the file itself.
+    /// How many bytes have been read from the original, compressed file.
     file_bytes: Rc<Cell<u64>>,
     limit: Option<ImportLimit>,
 }

@@ -13,10 +13,10 @@ use rustix::fs::OFlags;
 /// Who may see a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Privacy {
-    /// Everyone may read the file. Only its owner and root may change it. Its group may too, if
-    /// that is the owner's private group or root's group.
+    /// Everyone may read the file, but it must not be world-writable. It may be group-writable only
+    /// if its group is the owner's private group or root's group.
     Public,
-    /// Only the file's owner, root, and its group may read it.
+    /// Only the file's owner, the file's group and root may read it.
     Secret,
 }
 
@@ -150,9 +150,9 @@ struct FileAccess {
 }
 
 impl FileAccess {
-    /// Whether the file's group is private: either root's group, or a group with the owner's ID, as
-    /// `useradd` creates for each user. Users with such a group often have umask 002, which makes
-    /// every new file group-writable.
+    /// Whether the file's group is private: either root's group, or a group whose ID equals the
+    /// owner's user ID. `useradd` creates such a group for each user. Users with such a group often
+    /// have umask 002, which makes every new file group-writable.
     fn group_is_private(&self) -> bool {
         self.group == 0 || self.group == self.owner
     }

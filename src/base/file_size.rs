@@ -5,9 +5,9 @@ use std::io;
 
 use rustix::process::{Resource, getrlimit};
 
-/// The size of the largest file that a node may write. The storage engine's files are 64 MiB, and
-/// the segments of Ringfort's write-ahead log are 32 MiB. The rest is headroom, because a file can
-/// exceed that size before the next file is started.
+/// The lowest file size limit under which a node can run. The storage engine's files are 64 MiB,
+/// and the segments of Ringfort's write-ahead log are 32 MiB. The rest is headroom, because a file
+/// can exceed its nominal size before the next file is started.
 const FILE_BYTES_NEEDED: u64 = 128 * 1024 * 1024;
 
 const ADVICE: &str =
@@ -29,8 +29,8 @@ pub fn explain_refused_start(limit: Option<u64>) -> Option<String> {
     ))
 }
 
-/// If `limit` is too low, returns text for an error message that names it as the cause of failed
-/// writes.
+/// If `limit` is too low, returns text for an error message. The text names the limit as the cause
+/// of failed writes.
 pub fn explain_failed_writes(limit: Option<u64>) -> Option<String> {
     limit
         .filter(|limit| *limit < FILE_BYTES_NEEDED)

@@ -419,8 +419,9 @@ pub fn record_runtime_heartbeat() {
 }
 
 /// Counts a task poll as a heartbeat of the async runtime. Does nothing until the runtime's
-/// heartbeat task has called [`record_runtime_heartbeat`]. In a process without that task, the heartbeats would
-/// stop whenever it is idle, and the supervisor would kill it as hung.
+/// periodic heartbeat task has called [`record_runtime_heartbeat`]. Without that task, polls would
+/// be the only heartbeats. They stop whenever the process is idle, so the supervisor would kill an
+/// idle process as hung.
 pub(crate) fn record_task_poll() {
     if WORKER_BUFFER
         .get()

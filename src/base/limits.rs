@@ -32,16 +32,16 @@ pub use tasks::*;
 /// partitions stays cheap.
 pub const PARTITIONS: usize = 256;
 
-/// The maximum size of a key, after percent-decoding. Every client can send such a key as a URL
-/// path segment. Longer keys would also bloat the on-disk index.
+/// The maximum size of a key, after percent-decoding. Every HTTP client can send a key of this size
+/// as a URL path segment. Longer keys would also bloat the on-disk index.
 pub const KEY_BYTES_MAX: usize = 1024;
 
-/// The maximum size of a bucket's name. It is the length of the longest DNS label, so that a name
-/// can be used as a label.
+/// The maximum size of a bucket's name. It equals the maximum length of a DNS label, so that a
+/// bucket's name fits into one.
 pub const BUCKET_NAME_BYTES_MAX: usize = 63;
 
-/// The maximum size of a value. The write-ahead log can still sync a batch of a few such values
-/// fast enough to meet the latency target.
+/// The maximum size of a value. With a few values of this size in one batch, a sync of the
+/// write-ahead log still meets the latency target.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum size of a content type. A longer one is not a real media type.
@@ -59,8 +59,8 @@ pub const IDEMPOTENCY_KEY_TTL: Duration = Duration::from_secs(600);
 /// recognise retries of requests from before its restart. Such retries end within this time.
 pub const OP_ID_GRACE: Duration = Duration::from_secs(30);
 
-/// How long a request may take once it is admitted. A retryable operation's random ID is stored for
-/// the same time.
+/// How long a request may take once it is admitted. A random operation ID (see `RANDOM_OP_IDS_MAX`)
+/// is stored for the same time.
 pub const OPERATION_BUDGET: Duration = Duration::from_secs(10);
 
 /// The longest TTL is ten years. A longer one was probably given in the wrong unit.
@@ -113,8 +113,8 @@ pub const LOAD_TEST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// enough to watch, and slow enough that an idle node stays idle.
 pub const METRICS_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The granularity at which node loads are compared when a client is redirected to a less loaded
-/// node. With exact loads, all clients would move to the same node at once.
+/// Node loads are rounded down to a multiple of this when a client is redirected to a less loaded
+/// node. With exact loads, all clients would move to the single least loaded node at once.
 pub const LOAD_STEP_PERCENT: u8 = 25;
 
 /// The time window over which a peer's flaps are counted. A flap is a broken connection, or a
@@ -126,11 +126,12 @@ pub const RECENT_CONTACT_WINDOW: Duration = Duration::from_secs(2);
 /// How long a new member has to send its first message before it is reported as down. It may still
 /// be starting.
 pub const FIRST_CONTACT_GRACE: Duration = Duration::from_secs(5);
-/// Clocks that differ by more than this raise an alarm. The limit allows for the age of a peer's
-/// clock reading, which arrives by gossip and is up to six seconds old.
+/// Clocks that differ by more than this raise an alarm. The limit cannot be much lower, because a
+/// peer's clock reading arrives by gossip and is up to six seconds old.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
-/// If a node's timers run late for at least this percentage of the time, it lacks CPU time. Slow
-/// fsyncs are then not blamed on the disk, because the thread that measures them is delayed too.
+/// A node counts as starved of CPU if its timers run late for at least this percentage of the time.
+/// Slow fsyncs are then not blamed on the disk, because the thread that measures them is delayed
+/// too.
 pub const LATE_TIMERS_THRESHOLD_PERCENT: u64 = 20;
 
 /// The maximum number of concurrent streams of live updates to the console. Each open browser page

@@ -114,8 +114,8 @@ fn take_inherited_fd(
         return None;
     }
 
-    // SAFETY: the descriptor is only inspected here, not closed. The kernel refuses one that is not
-    // open.
+    // SAFETY: the descriptor is only inspected here, not closed. If it is not open, the kernel
+    // returns an error.
     check_kind(unsafe { BorrowedFd::borrow_raw(raw_fd) })?;
     // SAFETY: the descriptor is open. Only the parent creates descriptors of this kind, and it
     // passes them to this process alone. Callers take each descriptor only once.

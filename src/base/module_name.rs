@@ -33,7 +33,7 @@ pub fn filter_with_compiler_names(filter: &str) -> String {
     let mut directives = filter.to_owned();
     for directive in filter.split(',').map(str::trim_start) {
         // A directive such as `a[span{x,y}]` contains a comma, so the split above can cut it in
-        // two. An unclosed bracket marks such a fragment.
+        // two. Skip such a fragment, which has an unclosed bracket.
         let is_incomplete = directive.contains('[') && !directive.contains(']');
         if !is_incomplete && let Some(without_prefix) = directive.strip_prefix(PUBLIC_PREFIX) {
             directives = format!("{directives},{CRATE_PREFIX}{without_prefix}");

@@ -12,8 +12,8 @@ use std::{io, thread};
 use crate::time::{self, Uptime};
 use crate::{flight, tasks, tick};
 
-/// The time between heartbeats. Half of them coincide with the process's 250 ms timers, and so
-/// cause no extra wake-up.
+/// The time between heartbeats. Every other heartbeat coincides with the process's 250 ms timers,
+/// and so causes no extra wake-up.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(125);
 /// A longer gap between heartbeats counts as a pause. A busy machine does not delay a thread for
 /// this long.
@@ -64,7 +64,7 @@ pub(crate) fn record_heartbeat(last_poll_count: &mut u64) {
     LAST_HEARTBEAT_MS.store(encode_time(Uptime::now()), Ordering::SeqCst);
 
     // Under heavy load the runtime's heartbeat task can wait for seconds behind other tasks. The
-    // runtime is not hung then, so count any poll as progress.
+    // runtime is not hung then, so count any task poll as a runtime heartbeat.
     let poll_count = tasks::poll_count();
     if std::mem::replace(last_poll_count, poll_count) != poll_count {
         flight::record_task_poll();
@@ -112,8 +112,7 @@ pub fn last_pause_within(window: Duration) -> Duration {
     }
 }
 
-/// Whether a pause has just ended. A request that is read now may have been waiting since before
-/// then.
+/// Whether a pause has just ended. A request that is read now may have been sent during the pause.
 pub fn has_just_resumed() -> bool {
     let _pause_count = pause_count();
     let pause_end = LAST_PAUSE_END_MS.load(Ordering::SeqCst);

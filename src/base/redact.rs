@@ -124,7 +124,7 @@ pub fn removed_parameters(url: &str) -> Vec<&str> {
 }
 
 /// Redacts the login and the query of each URL that has a scheme. Unlike the scan for a bare
-/// `user:password@host`, this handles passwords that contain delimiters.
+/// `user:password@host` in `without_credentials`, this handles passwords that contain delimiters.
 fn redact_urls(text: &str) -> String {
     let mut redacted = String::with_capacity(text.len());
     let mut rest = text;
@@ -158,8 +158,9 @@ fn login_end(text: &str) -> Option<usize> {
         .next()?;
     let authority = url.split('/').next()?;
 
-    // A colon normally starts a port. If no number follows, the colon starts a password, which the
-    // split above cut at an unescaped slash.
+    // A colon normally starts a port. If no number follows, the colon starts a password with an
+    // unescaped slash, as in `user:a/b@host`. Then `authority` ends too early, so search the whole
+    // URL for the `@`.
     let after_ipv6 = authority.rsplit([']', '@']).next()?;
     let has_slash_in_password = after_ipv6
         .split_once(':')

@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 use semver::Version;
 
 /// The oldest release that can run in the same cluster as this release. The same limit applies to
-/// the launcher: the first process of `ringfort run`, which stays at its old release and
-/// health-checks this one after an upgrade.
+/// the launcher, the first process of `ringfort run`. After an upgrade, the launcher keeps running
+/// its old release, and checks the health of the new release.
 pub const OLDEST_PEER: &str = "0.5.0";
 
 /// The environment variable that makes a debug build report a different release number, because

@@ -1,7 +1,7 @@
 //! Collects statistics of async tasks: how many run, their busy time and their failures. All tasks
 //! with the same name form a group. The table of groups is global, because the process has one
 //! runtime. It is in the base crate so that low-level crates such as `net` and `control` can use
-//! it. Each layer's function for spawning tasks registers them here.
+//! it. Each crate's spawn function registers its tasks here.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -171,7 +171,8 @@ impl TaskGroup {
     }
 
     fn record_start(&self) {
-        // Nobody needs the start time of per-request tasks, and the lock would be costly for them.
+        // Skip short-lived tasks. Nobody needs their start times, and taking the lock for every
+        // request would be costly.
         if matches!(self.kind, Kind::Kept | Kind::Vital) {
             self.update_latest_events(|latest_events| latest_events.started_at = WallTime::now());
         }

@@ -21,8 +21,9 @@ pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// Decodes a file of cryptographic keys or certificates, and trims each line. Such files are ASCII,
-/// so NUL and non-ASCII bytes are dropped. Unlike [`decode`], this also handles concatenated files
-/// of different encodings without losing a key.
+/// so NUL and non-ASCII bytes are dropped. That removes byte order marks and turns UTF-16 into
+/// ASCII. So unlike [`decode`], this also handles concatenated files of different encodings without
+/// losing a key.
 pub fn decode_key_file(bytes: &[u8]) -> String {
     let ascii = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
     let text: String = ascii.map(|byte| char::from(*byte)).collect();

@@ -1,6 +1,6 @@
-//! Timers for periodic checks. They fire at multiples of their period from a common origin, so that
-//! an idle process wakes only once for all timers that are due. A wake-up costs more than most
-//! checks do.
+//! Timers for periodic checks. Each timer fires at multiples of its period, counted from a common
+//! origin, so that an idle process wakes only once for all timers that are due. A wake-up costs
+//! more than most checks do.
 
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Provides the time. This is the only module that reads a clock. Each clock has its own type, so
-//! that two cannot be mixed.
+//! that readings of different clocks cannot be mixed up.
 //!
 //! The wall clock can jump. It is used to timestamp events, to expire values, and to order
 //! concurrent writes under last-write-wins. Timeouts and leases use the monotonic clocks.

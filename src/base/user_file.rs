@@ -253,7 +253,7 @@ impl Output {
         let file = match resumed_file {
             Some(existing_part) => existing_part,
             None => {
-                // The file may not exist.
+                // Remove any stale `.part` file. Ignore the error, because there usually is none.
                 let _remove_result = fs::remove_file(&part_path);
                 open_no_follow(
                     &part_path,
@@ -262,7 +262,7 @@ impl Output {
                 )?
             }
         };
-        // Some file systems do not support locks.
+        // Ignore the error, because some file systems do not support locks.
         let _lock_result = file.try_lock();
 
         let output = Self {
@@ -315,7 +315,7 @@ impl Output {
             // cannot be replaced, so copy the content into it.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 let mut mounted_file = open_no_follow(target, OFlags::WRONLY | OFlags::TRUNC, 0)?;
-                // This fails if another user owns the file.
+                // Ignore the error, which occurs if another user owns the file.
                 let _chmod_result =
                     mounted_file.set_permissions(self.file.metadata()?.permissions());
                 self.file.rewind()?;
@@ -334,8 +334,8 @@ impl Output {
     }
 }
 
-/// Opens `path` only if it is a regular file that this user owns and that has a single hard link.
-/// Another user could have planted any other file, and could change it later.
+/// Opens `path` only if it is a regular file, is owned by this user, and has a single hard link. A
+/// file that fails these checks may have been planted by another user, who could change it later.
 fn open_if_own_file(path: &Path) -> Option<File> {
     let file = open_no_follow(path, OFlags::RDWR | OFlags::NONBLOCK, 0).ok()?;
     let metadata = file.metadata().ok()?;
@@ -403,8 +403,8 @@ fn directory_of(path: &Path) -> &Path {
         .unwrap_or(Path::new("."))
 }
 
-/// Whether a path is a link such as `/proc/1/fd/1`. Only the kernel can follow it, because it may
-/// lead to a pipe.
+/// Whether a path is a magic link to a file descriptor, such as `/proc/1/fd/1`. Only the kernel can
+/// follow it, because it may lead to a pipe.
 fn is_kernel_link(path: &Path) -> bool {
     descriptor_number(path).is_some()
         || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
@@ -459,8 +459,8 @@ fn follow_links(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Fails unless every user in `link_owners` also owns `target`. If `target` does not exist, its
-/// directory's owner counts. Without this check, the service account could plant a link and make
-/// root overwrite any file.
+/// directory's owner counts. Without this check, an unprivileged user such as Ringfort's service
+/// account could plant a link and make root overwrite any file.
 fn check_link_owners(target: &Path, link_owners: &[u32]) -> io::Result<()> {
     let target_owner = fs::metadata(target)
         .or_else(|_not_found| fs::metadata(directory_of(target)))

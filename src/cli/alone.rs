@@ -38,10 +38,10 @@ mod descendants;
 mod guard;
 pub(crate) mod tail;
 
-/// The long-polling timeout of a request for the lease. It is short, because a pending request
-/// could still acquire the lease after this process was killed.
+/// The long-polling timeout of a request for the lease. It is short, because the node could still
+/// grant a pending request after this process was killed. Nobody would use that lease.
 const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// A node responds within this time even during an election.
+/// The timeout of each request. A node responds within this time even during a Raft election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// The signals that make `alone` stop the command and exit.
 const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
@@ -214,10 +214,11 @@ async fn run_command(
     loop {
         tokio::select! {
             status = guard.await_command_exit() => {
-                // The guard may have killed the command while this process was suspended.
+                // The lease may have ended while this process was suspended. In that case it was
+                // the guard that killed the command.
                 causes.has_lost_lease |= BootTime::now() >= guard.deadline();
                 // If the command is a shell, it exits as soon as it is signalled. Its children may
-                // still be shutting down.
+                // still be shutting down, so wait for them.
                 if causes.got_stop_signal || causes.has_lost_lease {
                     guard.await_descendants().await;
                 }
@@ -292,7 +293,7 @@ impl TaskClient<'_> {
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 // Resolve the node's address for each new connection. At boot, `alone` may start
-                // before the node.
+                // before the node has created its control socket.
                 None => {
                     connect::connect(self.global, &NodeArguments::default().load_config()?)?
                         .open()
@@ -360,7 +361,8 @@ impl TaskClient<'_> {
                 Ok(None) => {
                     self.print_message("waiting: the command runs elsewhere, or the task is paused")
                 }
-                // If the task was just removed, the next request creates it again.
+                // `no_such_task` means that the task was just removed. Keep waiting, because the
+                // next request creates the task again.
                 Err(failure) if is_temporary(&failure) || failure.has_code("no_such_task") => {
                     self.print_once(
                         failure.deduplication_key(),
@@ -376,7 +378,8 @@ impl TaskClient<'_> {
 
     /// Sends heartbeats that extend `lease_end`. Returns when the node refuses a heartbeat.
     async fn renew(&mut self, fencing_token: u64, lease_end: &Cell<BootTime>) {
-        // Renew at least once a second, so that pausing the task takes effect soon.
+        // Send a heartbeat at least once a second. A refused heartbeat is how this process learns
+        // that an operator has paused the task.
         let interval = Duration::from_millis((self.session.timeout_ms / 10).min(1000));
         loop {
             match self

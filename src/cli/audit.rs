@@ -110,8 +110,8 @@ impl ChainVerifier {
         )
     }
 
-    /// Returns the sequence number and hash of the entry just before `page`, if known.
-    /// `page.anchor` is the newest entry that the node has discarded.
+    /// Returns the sequence number and hash of the entry just before `page`, if known. The node
+    /// discards old entries; `page.anchor` identifies the newest discarded entry.
     fn predecessor(&mut self, page: &AuditPage) -> Result<Option<AuditPosition>, Failure> {
         match self.last_verified.take() {
             Some(last_verified) if last_verified.seq < page.anchor.seq => Err(Failure::new(
@@ -161,8 +161,8 @@ impl ChainVerifier {
 
         let mut last_verified = predecessor;
         for entry in &page.entries {
-            // With `--after`, the hash before the first entry is unknown, so trust the hash in that
-            // entry's `prev` field.
+            // With `--after`, the first entry's predecessor is not fetched. So the predecessor's
+            // hash is taken unverified from `entry.prev`.
             let (seq, hash) = last_verified
                 .as_ref()
                 .map_or((self.after_seq, &entry.prev), |last_verified| {

@@ -33,8 +33,8 @@ pub struct BackupArguments {
     pub to: PathBuf,
 }
 
-// These are subcommands of `ringfort backups` (plural), because `ringfort backup` takes its first
-// argument as a file name.
+// These are subcommands of `ringfort backups` (plural), because `ringfort backup ls` would treat
+// `ls` as the name of the file to write.
 #[derive(Subcommand, Debug)]
 pub enum BackupsCommand {
     /// List the automatic backups on all machines and in S3 (the default subcommand)

@@ -127,8 +127,8 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
             ]
         }
         BucketCommand::Set(arguments) => {
-            // Check that the bucket exists, because a node of release 0.5.0 ignores `If-Match` and
-            // would create a missing bucket.
+            // Check that the bucket exists. `put_existing` relies on `If-Match`, but a node of
+            // release 0.5.0 ignores that header and would create a missing bucket.
             let path = url_path(&arguments.name);
             client.request(Method::GET, &path).await?;
 

@@ -410,8 +410,8 @@ fn open_archive(
         .map_err(|error| bad_data(format!("this is no whole bundle ({error})")))
 }
 
-/// Joins the parts of a file that was split for mailing, then decompresses and decrypts the result.
-/// `key_path` is ignored if the file is not encrypted.
+/// Joins the parts of a file that was split for mailing, and decrypts the result. A gzipped part is
+/// decompressed first. `key_path` is ignored if the file is not encrypted.
 fn join_and_decode(
     parts: &[PathBuf],
     key_path: Option<&Path>,
@@ -426,8 +426,8 @@ fn join_and_decode(
         {
             Ok(_) => bytes.extend(decompressed),
             Err(error) if bytes.is_empty() => return Err(bad_data(error.to_string())),
-            // Any part after the first may start with gzip's magic number by chance. Use such a
-            // part unchanged.
+            // A part after the first may start with gzip's magic number by chance, without being
+            // compressed. Decompression then fails, so use the part unchanged.
             Err(_) => bytes.extend(&part),
         }
     }
@@ -505,7 +505,7 @@ fn join_numbers(numbers: &[u16]) -> String {
 }
 
 /// Sorts the parts of a bundle by number, and drops duplicates. If any file name lacks a part
-/// number, sorts all files by name.
+/// number, sorts all files by name, unless one is a stream.
 fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
     let numbered_paths: Option<Vec<_>> = paths
         .iter()

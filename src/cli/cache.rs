@@ -12,11 +12,11 @@ use crate::output::{CommandResult, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
-/// On a cache miss, the node returns a ticket in this header. The client must send the ticket back
-/// when it stores the computed result.
+/// On a cache miss, the node returns a ticket in this header: the permission to compute the result.
+/// The client must send the ticket back when it stores the computed result.
 const TICKET_HEADER: &str = "ringfort-ticket";
-/// The maximum number of computations. A computation is repeated if a key that the result depends
-/// on changes meanwhile.
+/// How many times the result is computed at most. The computation is repeated if a source key
+/// (`--of`) changes while it runs.
 const ATTEMPTS_MAX: usize = 5;
 
 #[derive(Args, Debug)]
@@ -53,8 +53,8 @@ fn compute(command: &[String]) -> Result<Vec<u8>, Failure> {
     Ok(process_output.stdout)
 }
 
-/// Computes and stores a result. Returns `None` if a key that the result depends on has changed
-/// meanwhile.
+/// Computes and stores a result. Returns `None` if a source key (`--of`) changed during the
+/// computation.
 async fn compute_and_store(
     client: &Client,
     path: &str,

@@ -202,8 +202,8 @@ impl Client {
         }
     }
 
-    /// Returns a client that simulates one device among many. TLS session resumption is disabled,
-    /// so each connection performs a full handshake.
+    /// Returns a client for load tests, in which each connection stands for a separate client
+    /// device. TLS session resumption is disabled, so each connection performs a full handshake.
     pub fn for_simulated_device(&self, should_send_token: bool) -> Self {
         let without_resumption = |trust: &Trust| {
             let mut config = rustls::ClientConfig::clone(&trust.config);
@@ -405,7 +405,7 @@ impl Client {
 
     /// Reads the definition of a resource, such as a task, and replaces it with the result of
     /// `change`. If somebody else modifies the definition in between, both steps are repeated.
-    /// Returns the old definition and the response.
+    /// Returns the old definition and the response to the `PUT`.
     pub(crate) async fn update<T: DeserializeOwned, D: Serialize>(
         &self,
         path: &str,
@@ -419,8 +419,8 @@ impl Client {
             let etag = response.header("etag").map(str::to_owned);
             let old_definition = response.json().await?;
 
-            // Nodes before release 0.6.0 send no ETag. They also ignore `If-Match`, so `*` is
-            // harmless.
+            // Nodes before release 0.6.0 send no ETag. Send `*` in its place, which is harmless
+            // because those nodes ignore `If-Match`.
             let condition = ("if-match", etag.as_deref().unwrap_or("*"));
             match self
                 .put_if(path, condition, &change(parse_response(&old_definition)?)?)

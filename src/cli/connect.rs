@@ -93,9 +93,9 @@ fn find_node(global: &GlobalOptions, config: &Config) -> Result<(Client, String)
         ));
     }
 
-    // The configured data directory may belong to a node of `ringfort dev`. In that case, use the
-    // node's control socket and ignore `dev.json`. Some settings can be changed only through that
-    // socket, such as `may_call` (the allowlist for outbound calls).
+    // The configured data directory may belong to a node of `ringfort dev`. In that case, prefer
+    // the node's control socket to `dev.json`, because some settings can be changed only through
+    // that socket. An example is `may_call`, the allowlist for outbound calls.
     let dev_dir = Path::new(DEV_JSON_PATH)
         .with_file_name("")
         .canonicalize()

@@ -95,7 +95,8 @@ fn parse_import(argument: OsString) -> Result<ImportArguments, ParseImportError>
 
     let mut parts = file_and_key.rsplitn(2, |byte| *byte == b':');
     let (file, key_field) = match parts.next().zip(parts.next()) {
-        // The colon may be part of the file name, as in `log-12:00.csv`.
+        // The colon may be part of the path, as in `log-12:00.csv`. So split at the colon only if
+        // no `/` follows it and no file has the unsplit name.
         Some((key_field, file))
             if !key_field.contains(&b'/') && !to_path(file_and_key).exists() =>
         {
@@ -158,8 +159,8 @@ pub async fn dev(arguments: &DevArguments, global: &GlobalOptions) -> CommandRes
         data_dir::create_private_dir(&node.data_dir).map_err(io_failure)?;
     }
 
-    // Lock the directory before touching `dev.json`, because another `ringfort dev` may be using
-    // it.
+    // Lock the directory before touching `dev.json`, because another `ringfort dev` may be running
+    // in this directory.
     let _lock = data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error))?;
     let previous_tokens = take_previous_tokens(dir).map_err(io_failure)?;
 
@@ -247,7 +248,7 @@ fn check_ports_free(nodes: &[DevNode]) -> CommandResult {
 }
 
 /// Starts and prepares the cluster, and then watches its nodes. Returns only on a failure, for
-/// example when the only node exits.
+/// example when the node of a single-node cluster exits.
 async fn run(
     arguments: &DevArguments,
     import_files: Vec<ImportFile>,
@@ -282,7 +283,7 @@ async fn run(
     }
 
     write_dev_file(dir, &dev_json)?;
-    // A leftover file is harmless, because the next start replaces it.
+    // Ignore the error. A leftover file is harmless, because the next start replaces it.
     let _remove_result = std::fs::remove_file(dir.join(PREVIOUS_JSON_FILE));
 
     if global.json {
@@ -308,8 +309,8 @@ fn write_dev_file(dir: &Path, dev_json: &Value) -> CommandResult {
     .map_err(|error| Failure::io(dir.display(), &error))
 }
 
-/// Prints a message for each node that exits. In a single-node cluster, returns that exit as an
-/// error. Never returns in a larger cluster.
+/// Prints a message for each node that exits. A single-node cluster is the exception: there, the
+/// exit is returned as an error. With more nodes, this function never returns.
 async fn watch_nodes(nodes: &mut [DevNode]) -> CommandResult {
     if let [only_node] = nodes {
         let status = only_node.wait_for_exit().await;

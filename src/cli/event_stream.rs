@@ -9,8 +9,8 @@ use crate::output::Failure;
 use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
-/// The maximum length of one line. It fits a stored value of 64 KiB, even if JSON escapes every
-/// byte.
+/// The maximum length of one line. A stored value of 64 KiB fits in a line, even if JSON escapes
+/// every byte.
 const LINE_BYTES_MAX: usize = 512 * 1024;
 
 #[derive(Debug)]

@@ -244,7 +244,7 @@ fn open_for_upload(path: &Path, has_file_changed: &Arc<AtomicBool>) -> io::Resul
 
 async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> CommandResult {
     // List only the first file whose key starts with `key`. If `key` exists, it is listed first,
-    // because a key sorts before all longer keys with that prefix.
+    // because it sorts before all longer keys that start with it.
     let path = format!(
         "/v1/files/{}?prefix={}&limit=1",
         escape(bucket.as_bytes()),

@@ -1,4 +1,4 @@
-//! `ringfort fleet` manages fleets: groups of devices whose tokens are signed with the fleet's
+//! `ringfort fleet` manages fleets: groups of devices that share access rules and token-signing
 //! keys. The subcommands `keygen` and `token` need no cluster, so a device manufacturer can run
 //! them offline.
 
@@ -24,8 +24,8 @@ use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
 use ringfort_proto::access::fleet::{InvalidSiteName, check_id, check_site_name};
 
-/// The maximum number of device ids in one block or unblock request. A request body fits this many,
-/// even if every id has the maximum length and every byte is escaped.
+/// The maximum number of device ids in one block or unblock request. This many ids fit in a request
+/// body, even if every id has the maximum length and every byte is escaped.
 const IDS_PER_REQUEST: usize = 240;
 
 #[derive(Subcommand, Debug)]
@@ -315,7 +315,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
                 option_values_or(write, current.write)
             },
             rate: Some(rate.unwrap_or(current.rate)),
-            // If the request has no volume limit, the node keeps the current limit.
+            // No fallback to `current` is needed: for `None`, the node keeps the current limit.
             volume: *volume,
         })
     };

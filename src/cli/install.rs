@@ -186,8 +186,8 @@ pub async fn install(options: &InstallArguments, global_options: &GlobalOptions)
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
             let service_log = service_log_tail();
             // The node may already belong to a cluster. If such a node fails to join the new
-            // cluster, it deletes the join token and stays in its old cluster. In that case,
-            // restore the previous configuration.
+            // cluster, it deletes the join token and stays in its old cluster, so its join time is
+            // unchanged. In that case, restore the previous configuration.
             let join_token_was_deleted =
                 options.join.is_some() && !data_dir.join(config::JOIN_TOKEN_FILE).exists();
             if join_token_was_deleted && data::cluster_join_time(data_dir) == previous_join_time {
@@ -444,8 +444,8 @@ fn write_if_changed(
         record_created_path(directory, created_paths);
     }
 
-    // When the Debian package is removed, it masks the systemd unit with a symlink to /dev/null.
-    // Treat such a symlink as a missing file, so that the new file is recorded as created.
+    // Removing the Debian package leaves a symlink to /dev/null at the systemd unit's path.
+    // `is_file` is false for that symlink, so the file that replaces it is recorded as created.
     if !path.is_file() {
         record_created_path(path, created_paths);
     }

@@ -112,7 +112,7 @@ pub struct GlobalOptions {
     #[arg(long, global = true, value_name = "FILE")]
     pub ca: Option<PathBuf>,
     // These two options are always refused. They are declared only so that `refuse_inline_secrets`
-    // can explain the refusal.
+    // can say why, in place of clap's generic error for an unknown option.
     #[arg(long = "token", global = true, hide = true)]
     refused_token: Option<String>,
     #[arg(long = "password", global = true, hide = true)]

@@ -32,21 +32,20 @@ mod tally;
 mod timer;
 mod waiters;
 
-/// The limit for `--rate`, in requests per second. Even a very fast client and server cannot reach
-/// this rate.
+/// The limit for `--rate`, in requests per second. It is set higher than even a very fast client
+/// and server can reach.
 const LOAD_RATE_MAX: u32 = 1_000_000;
 /// The limit for `--seconds`. One day is enough to cover a whole daily traffic cycle.
 const LOAD_SECONDS_MAX: u64 = 24 * 3600;
 /// The limit for `--connections` and for `--waiting`. Each connection needs a source port, and one
 /// IP address has only about this many.
 const LOAD_CONNECTIONS_MAX: usize = 60_000;
-/// The limit for `--devices`. Each key contains a device number, and twelve digits easily fit in a
-/// key.
+/// The limit for `--devices`. Device numbers then have at most twelve digits, which easily fit in a
+/// key such as `device-7`.
 const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 
-/// The value pool is this many bytes longer than a value. The pool is one buffer of random text,
-/// and every written value is a slice of it. The extra bytes let values start at many offsets, so
-/// that they differ.
+/// Every written value is a slice of one buffer of random text, the value pool. The pool is this
+/// many bytes longer than a value, so that slices can start at many offsets and the values differ.
 const POOL_EXTRA_BYTES: usize = 64 * 1024;
 /// How often the progress bar is updated.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -92,7 +91,8 @@ pub struct LoadArguments {
     /// Number of additional devices that connect all at once and then wait in long polls
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     waiting: usize,
-    /// Make each device write its key once and read it back; the run ends when all devices are done
+    /// Make each device write its key once and read it back; the run ends when all devices are
+    /// done, or after --seconds
     #[arg(long, conflicts_with = "mix")]
     once: bool,
     /// The random seed; reuse an earlier run's seed to repeat its requests [default: a new seed,
@@ -271,8 +271,8 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
     check_verdict(&stats).and_then(|()| long_poll_stats.check_all_served())
 }
 
-/// Creates the bucket if it is missing, and returns whether it was created. A device's token cannot
-/// manage buckets, but is sufficient if the bucket already exists.
+/// Creates the bucket if it is missing, and returns whether it was created. If the bucket already
+/// exists, this also succeeds with a device's token, which may not manage buckets.
 async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
     let response = client.send_get(&bucket_path).await?;

@@ -64,7 +64,8 @@ pub struct LogLevelArguments {
 /// Runs `ringfort logs`.
 ///
 /// # Errors
-/// Fails if a request fails. With `--follow`, a broken log stream is reopened instead.
+/// Fails if a request fails. With `--follow`, a broken log stream is not an error: the stream is
+/// reopened.
 pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> CommandResult {
     let limit = arguments.lines.to_string();
     let query = [
@@ -132,8 +133,8 @@ fn print_line(line: &LineView, as_json: bool) {
 fn warn_of_unresponsive_node(node: &SilentView) {
     let name = text::escape_single_line(&node.name);
     let reason = text::escape_single_line(&node.reason);
-    // Another node may hold a copy of the unresponsive node's black box, which contains its last
-    // log lines.
+    // A node keeps its last log lines in a flight recorder, called the black box. Another node may
+    // hold a copy of the unresponsive node's black box.
     let fallback_text = match &node.from_box_on_name {
         Some(copy_holder_name) => {
             let last_line_time = format_field(&node.box_until);

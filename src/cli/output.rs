@@ -45,8 +45,8 @@ impl Failure {
         self.code.as_deref() == Some(code)
     }
 
-    /// Returns a string that is the same for repeats of a failure: the error code, or the message
-    /// if there is no code. The message of a refused request is unsuitable, because it contains a
+    /// Returns a key by which repeats of this failure are recognized: the error code, or the
+    /// message if there is no code. The code is preferred because a node's error message contains a
     /// new request id each time.
     pub fn deduplication_key(&self) -> &str {
         self.code.as_deref().unwrap_or(&self.message)
@@ -95,15 +95,15 @@ pub fn parse_response<T: DeserializeOwned>(response: &Value) -> Result<T, Failur
     })
 }
 
-/// Deserializes a response body directly. Converting the body to a [`Value`] first could reorder
-/// fields, round numbers or reject content.
+/// Deserializes a response body directly from its bytes. Converting the body to a [`Value`] first
+/// could reorder fields, round numbers or reject content.
 pub fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(body)
         .map_err(|error| Failure::bad_data(format!("the answer is not understood: {error}")))
 }
 
 /// Deserializes a response and passes it to `print`. If `as_json` is set, prints the raw JSON
-/// instead. The raw JSON includes any fields that a newer node sends but `T` lacks.
+/// instead, so that fields from a newer node are shown even if `T` lacks them.
 pub fn print_response<T: DeserializeOwned>(
     response: &Value,
     as_json: bool,

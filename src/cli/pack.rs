@@ -24,9 +24,9 @@ use ringfort_base::{codec, rng, user_file};
 use ringfort_proto::hub;
 
 /// The options for bundling an app. `--sources-content=false` omits the app's source code from the
-/// source map. `--charset=utf8` leaves non-ASCII characters unescaped. Ringfort needs them
-/// unescaped to find the app's string literals in the bundled code when it redacts diagnostic
-/// reports.
+/// source map. `--charset=utf8` leaves non-ASCII characters unescaped. To redact diagnostic
+/// reports, Ringfort looks for the app's string literals in the bundled code, and it would miss
+/// escaped ones.
 const ESBUILD_OPTIONS: [&str; 10] = [
     "--bundle",
     "--format=esm",
@@ -139,8 +139,8 @@ pub(crate) async fn build_and_write(
     Ok(())
 }
 
-/// Builds the package of the app in `dir`. Fails if the app's manifest has an error that every
-/// cluster would reject.
+/// Builds the package of the app in `dir`. Validates the app's manifest as far as that is possible
+/// without a cluster.
 pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Failure> {
     let manifest =
         Manifest::parse(&read_file(&dir.join(manifest::FILE_NAME))?).map_err(Failure::bad_data)?;

@@ -93,9 +93,9 @@ impl NodeArguments {
     }
 
     /// Loads the configuration for a command that writes to the data directory. If the command runs
-    /// as root, a configuration file found in the data directory is refused unless root owns both
-    /// the file and the directory. Another owner could make root write anywhere, by setting `data`
-    /// or `backup_dir`. A file named by `--config` is always accepted.
+    /// as root and finds the configuration file in the data directory, root must own both the file
+    /// and the directory. Otherwise their owner could set `data` or `backup_dir` in the file, and
+    /// so make root write to any path. A file named by `--config` is always accepted.
     ///
     /// # Errors
     /// Fails with [`Exit::Config`] if the configuration is invalid, and with [`Exit::Denied`] if

@@ -1,6 +1,6 @@
 //! `ringfort plan` shows, creates, starts or cancels a plan. A plan is a proposed reassignment of
-//! data partitions to machines, for example after a machine joins or leaves. A plan is staged
-//! (pending) until it is committed, which starts it.
+//! data partitions to machines, for example after a machine joins or leaves. A new plan is pending
+//! (staged). Committing the plan starts the reassignment.
 
 use clap::Subcommand;
 use hyper::Method;

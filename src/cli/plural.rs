@@ -3,8 +3,8 @@
 //! `ringfort bucket show NAME`. In this module, a noun is a command such as `bucket`, and a verb is
 //! its subcommand, such as `ls`.
 //!
-//! A clap alias is not sufficient. For example, `invite` without a subcommand creates an invite.
-//! With an alias, `invites` would create one too, instead of listing the invites.
+//! The plural cannot be a clap alias, because it may need a different default verb. For example,
+//! `invite` without a verb creates an invite, whereas `invites` must list the invites.
 
 use std::ffi::OsString;
 
@@ -27,9 +27,10 @@ pub(crate) fn rewrite_arguments(root: &Command, mut argv: Vec<OsString>) -> Vec<
     argv
 }
 
-/// Returns the index of `server` if the command line is `app server VERB`, such as `app server ls`.
-/// Returns `None` for `app server NAME URL` and `app server NAME --remove`, even if `NAME` equals a
-/// verb such as `ls`.
+/// Returns the index of `server` if the command line is `app server VERB`, where `VERB` is a verb
+/// of `app servers`, such as `ls`. `app server` is also a command of its own, with the forms `app
+/// server NAME URL` and `app server NAME --remove`. Returns `None` for those forms, even if `NAME`
+/// equals a verb.
 fn find_singular_server(root: &Command, argv: &[OsString]) -> Option<usize> {
     let (index, _) = next_operand(root, argv, 1).filter(|(_, noun)| *noun == "app")?;
     let (index, _) = next_operand(root, argv, index + 1).filter(|(_, noun)| *noun == "server")?;

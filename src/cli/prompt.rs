@@ -1,5 +1,6 @@
 //! Prompts the user for a secret, which is not echoed, or for a confirmation. Without a terminal
-//! there is no prompt, and a secret is read from the first line of standard input.
+//! there is no prompt: a secret is read from the first line of standard input, and a confirmation
+//! is skipped.
 
 use std::io;
 use std::io::{IsTerminal, Read};

@@ -1,7 +1,8 @@
 //! `ringfort register` inspects and repairs registers. A register is a bucket in which each id
 //! works like a lock with attached state. One client program at a time, the holder, owns the id and
-//! may save state under it. If a former holder tries to save state, the save is refused. The data
-//! is stored separately as a "refused state", which an operator can restore or discard.
+//! may save state under it. If a former holder tries to save state, the id's current state stays
+//! unchanged. The submitted data is stored separately as a "refused state", which an operator can
+//! restore or discard.
 
 use clap::{Args, Subcommand};
 use hyper::Method;

@@ -51,8 +51,8 @@ pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure> {
     Ok(text.into_owned())
 }
 
-/// Reads a whole file, and fails if it is larger than `bytes_max`. The path may also name a pipe,
-/// such as a shell's `<(…)`. That is allowed because the user chose the path explicitly.
+/// Reads a whole file, and fails if it is larger than `bytes_max`. The user chose the path, so it
+/// need not name a regular file. It may name a pipe, such as a shell's `<(…)`.
 pub fn read_bytes(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     let io_failure = |error: std::io::Error| Failure::io(path.display(), &error);
     let mut bytes = Vec::new();

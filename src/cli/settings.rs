@@ -162,7 +162,8 @@ pub(crate) fn parse_host_and_port(text: &str) -> Result<String, &'static str> {
 }
 
 /// Adds `servers` to the setting `may_call`, without removing existing entries. `ringfort install`
-/// calls this on a new machine, and must not block outbound calls that the cluster already makes.
+/// calls this on a new machine, which may have joined an existing cluster. Replacing the list would
+/// block the outbound calls that this cluster already makes.
 pub(crate) async fn add_to_may_call(client: &Client, servers: &[String]) -> CommandResult {
     if servers.is_empty() {
         return Ok(());
@@ -245,8 +246,9 @@ fn read_setting_value(
         }
     };
 
-    // `update_keys` lists the public keys that verify upgrades. Send the contents of the key files
-    // instead of their paths, because the node may lack permission to read this user's files.
+    // For `update_keys`, the user gives the paths of files with public keys that verify upgrades.
+    // Send the contents of those files instead of the paths, because the node may lack permission
+    // to read this user's files.
     if key == "update_keys" {
         release_keys::inline_key_files(&value).map_err(|error| bad_value_failure(error.to_string()))
     } else {

@@ -1,6 +1,7 @@
 //! `ringfort shared` lists the state that all machines of the cluster share. Each item of that
-//! state is called a piece, and belongs to a kind. The first table shows the cost of one change for
-//! each kind. The second table lists the pieces.
+//! state is called a piece. A piece's kind is the mechanism that keeps it consistent, such as
+//! gossip or a quorum. The first table shows what one change costs with each mechanism. The second
+//! table lists the pieces.
 
 use hyper::Method;
 

@@ -200,7 +200,7 @@ impl SinkOptions {
             .as_ref()
             .map(read_secret_file)
             .transpose()?;
-        // An empty value makes the node remove the stored Authorization value.
+        // Sending an empty string makes the node remove the stored Authorization value.
         let empty_authorization = self.no_authorization.then(|| Secret::new(String::new()));
         Ok(Secrets {
             signing: self
@@ -226,8 +226,8 @@ impl SinkOptions {
     }
 }
 
-/// The secrets read from `--secret-file` and `--authorization-file`. Each file is read only once,
-/// because it may be a pipe.
+/// The secrets read from `--secret-file` and `--authorization-file`. They are kept here for reuse,
+/// because a file may be a pipe, which can be read only once.
 #[derive(Clone)]
 struct Secrets {
     signing: Option<Secret>,

@@ -146,7 +146,7 @@ impl SourceName {
 
 impl SourceOptions {
     /// Reads the secret from `--secret-file`, which may be a pipe. With `--no-secret`, returns an
-    /// empty secret instead. An empty secret makes the node remove the stored secret.
+    /// empty string, which tells the node to remove the stored secret.
     fn read_secret(&self) -> Result<Option<Secret>, Failure> {
         let Some(file) = &self.secret_file else {
             return Ok(self.no_secret.then(|| Secret::new(String::new())));

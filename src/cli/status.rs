@@ -137,8 +137,9 @@ fn print_verdict(verdict: &Verdict) {
         ));
     }
 
-    // Each of the verdict's causes is a fault or only a changed request rate. If there is a fault,
-    // hide the rate changes, because a reader would assume that they caused the fault.
+    // `verdict.causes` lists both faults and mere changes in a request rate (`Impact::Changed`). If
+    // there is a fault, hide the rate changes, because the user would assume that they caused the
+    // fault.
     let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
     let causes = verdict
         .causes
@@ -175,9 +176,9 @@ fn print_alarm(alarm: &AlarmDocument, machine_name: Option<&str>, verbose: bool)
     output::line(format_args!("  {}", alarm.to_do));
 }
 
-/// Builds the table of machines. `responder` is the machine that sent the list, and only its uptime
-/// is known. For the other machines, the table shows when the responder noticed their current
-/// state.
+/// Builds the table of machines. `responder` is the machine that sent the list `machines`. It is
+/// the only machine whose uptime is known. For the other machines, the table shows when the
+/// responder noticed their current state.
 fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
     let headings = [
         "MACHINE",

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use crate::output;
 
-/// Formats a value for a table. An enum variant becomes its name in the API, a boolean `yes` or
-/// `no`, a list comma-separated text, and null `-`.
+/// Formats a value for a table. An enum variant is shown by its name in the API, and a boolean as
+/// `yes` or `no`. The items of a list are joined with commas. Null is shown as `-`.
 pub(crate) fn format_field(field: impl Serialize) -> String {
     format_json(&json!(field))
 }

@@ -7,8 +7,8 @@ use clap::error::ErrorKind;
 
 use crate::{Arguments, HELP_GROUPS, help};
 
-/// Each command (a noun), with the standard subcommands (verbs) that it must have. Commands that
-/// read and write stored data, such as `file`, use the verbs `get` and `put`.
+/// Pairs each command (a noun) with the standard subcommands (verbs) that it must have. Commands
+/// that read and write stored data, such as `file`, use the verbs `get` and `put`.
 const NOUNS: &[(&str, &str)] = &[
     ("alarms", "ls show"),
     ("app", "show rm"),

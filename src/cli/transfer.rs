@@ -45,7 +45,7 @@ const READ_AHEAD_CHUNKS: usize = 4;
 /// The maximum number of row errors to print. The file of rejected rows lists all of them.
 const ERRORS_SHOWN_MAX: usize = 10;
 const NDJSON_CONTENT_TYPE: &str = "application/x-ndjson";
-/// The space-separated extensions of the file formats that an export cannot write.
+/// The extensions of the file formats that an export cannot write, separated by spaces.
 const UNSUPPORTED_EXTENSIONS: &str = "xlsx xlsm xlsb xls ods numbers xml html htm pdf parquet arrow feather avro orc sql sqlite db yaml yml toml tar tgz";
 /// How often a progress line is printed when no bar is shown.
 const PLAIN_LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -692,7 +692,8 @@ pub async fn download_file(client: &Client, file_download: FileDownload<'_>) -> 
     };
     let to_io_failure = |error: io::Error| Failure::io(&output_name, &error);
 
-    // Open the file before sending the request, because opening a named pipe waits for its reader.
+    // Open the file before sending the request. Opening a named pipe blocks until the pipe has a
+    // reader, and the node's response would stall during that time.
     let mut destination = Output::create(file, privacy).map_err(to_io_failure)?;
     let mut response = client.send_get(request_path).await?;
     if !response.head.status.is_success() {
@@ -700,7 +701,8 @@ pub async fn download_file(client: &Client, file_download: FileDownload<'_>) -> 
     }
 
     // Compress into a buffer, not directly into the file. An encoder writes the gzip trailer when
-    // it is dropped, which would make an interrupted download look complete.
+    // it is dropped, even after an error. In the file, that trailer would make an interrupted
+    // download look complete.
     let mut encoder = should_gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
     let mut progress = (!is_stdout).then(|| TransferProgress::new(None, label, false));
 

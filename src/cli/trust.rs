@@ -109,7 +109,8 @@ fn tls_config_builder()
         .map_err(|error| Failure::new(Exit::Internal, error))
 }
 
-/// Offers only HTTP/1.1, which is enough for one request at a time on a connection.
+/// Makes the TLS handshake offer only HTTP/1.1. HTTP/2 is not needed, because the client sends one
+/// request at a time on each connection.
 fn with_http1(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Arc::new(config)

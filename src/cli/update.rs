@@ -133,8 +133,8 @@ async fn send_action(client: &Client, action: &str) -> Result<Value, Failure> {
         .await
 }
 
-/// Requests a rollback. If a rollout is prepared but has not begun, the node only cancels that
-/// rollout, and this function prints a warning.
+/// Requests a rollback. If a rollout is prepared but has not begun, the node cancels that rollout
+/// instead of rolling back. This function warns the user of that.
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
     let UpdateView {
         update: rollout,

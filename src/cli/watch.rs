@@ -12,8 +12,8 @@ use crate::output;
 use crate::output::CommandResult;
 use ringfort_features::watch::event::ChangeEvent;
 
-/// The connection is considered lost after this long without an event. That equals three missed
-/// heartbeats from the server.
+/// The connection is considered lost after this long without an event. The server sends heartbeats
+/// (`beat` events), and this timeout is three heartbeat intervals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The arguments of `ringfort watch`.
@@ -74,8 +74,8 @@ async fn reconnect_to_other_node(
     end_event: &Value,
     path: &str,
 ) -> Option<(Client, EventStream)> {
-    // A client that uses the local Unix socket has no access token, so no other machine would
-    // accept it.
+    // A client that uses the local Unix socket has no access token, so every other machine would
+    // refuse its requests.
     if matches!(client.target(), Target::Socket(_)) {
         return None;
     }

@@ -38,7 +38,7 @@ impl AdvertisedAddresses {
                     .filter(|ip| !ip.is_loopback());
 
                 // The cluster stores a limited number of addresses per node, and a machine with
-                // many network bridges exceeds that limit. If truncation drops the useful
+                // many network bridges can exceed that limit. If truncation drops the useful
                 // addresses, the operator has to configure them.
                 ips.map(|ip| SocketAddr::new(ip, *port).to_string())
                     .take(NODE_ADDRESSES_MAX)
@@ -148,9 +148,9 @@ impl Membership {
     }
 
     /// Sends this node's addresses to one-way peers, which accept connections from this node but
-    /// never connect back. Such a peer dials a wrong address, perhaps that of a temporary clone of
-    /// this node. The peer cannot learn the right address from the control state, because those
-    /// updates need the missing connections.
+    /// never connect back. Such a peer dials a wrong address, perhaps one announced by a temporary
+    /// clone of this node. The peer cannot learn the right address from the control state, because
+    /// updating that state needs the very connections that are missing.
     fn notify_one_way_peers(&self, declaration: &NodeDeclaration) {
         let notice = Notice::AnnounceAddresses {
             addresses: declaration.addresses.clone(),

@@ -12,8 +12,8 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::purge::sweep::DueSection;
 
-/// The alarm is raised once a job has failed continuously for this long. Failures during a peer's
-/// restart last less than a minute, and so stay below this threshold.
+/// The alarm is raised once a job has failed continuously for this long. A peer's restart makes a
+/// job fail for less than a minute, so it raises no alarm.
 const ALARM_THRESHOLD: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,8 +4,8 @@
 //! A node has two journals (write-ahead logs): the data journal and the control (Raft) journal. A
 //! journal's position is the sequence number of its last durable group commit. Nodes report their
 //! positions to their peers. At startup, a node compares its positions with those that its peers
-//! last saw. A journal is unverified until that comparison is complete. One long-lived task runs
-//! this logic, which is in `proto::cluster::durability`.
+//! last saw. A journal is unverified until that comparison is complete. The comparison logic is in
+//! `proto::cluster::durability`, and one long-lived task drives it.
 //!
 //! Invariants:
 //! - An unverified node is not [serving](Cluster::is_serving). It does not acknowledge writes,
@@ -49,15 +49,16 @@ use tokio::sync::Notify;
 
 mod checker;
 
-/// How long a starting node waits for responses from all peers. After that, a majority suffices.
-/// This timeout exceeds the longest delay between reconnection attempts.
+/// How long a starting node waits for all peers to send the positions that they last saw from it.
+/// After that, a majority of the peers suffices. This timeout exceeds the longest delay between
+/// reconnection attempts.
 const ALL_PEERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between checks while a journal is unverified or being refilled.
 const ACTIVE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the peers' journal positions are saved, if they changed. A save writes and syncs one
 /// small file, and no request waits for it. Positions newer than the last save are only in memory.
-/// A peer's loss of such recent writes goes unnoticed only if every node that saw them also loses
-/// its unsaved positions.
+/// If a peer loses such recent writes, the loss goes unnoticed only if every other node also loses
+/// its unsaved record of that peer's position.
 const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The positions of both journals when this process started. A journal that an earlier run left
@@ -80,7 +81,7 @@ struct PendingChecks {
     control: Option<JournalCheck>,
 }
 
-/// The state of a node whose data is unverified or lost.
+/// The state of this node while its data is unverified or lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LossView {
     /// The cause of the loss. It is `None` while the node still waits for its peers' responses.
@@ -205,8 +206,9 @@ impl Durability {
         let last_data_group = self.store.journal().durable_group();
         let last_control_group = self.control.raft.durable_journal_group();
 
-        // After a loss, a journal catches up shortly before it gets its new id. Omit its position
-        // until then, because peers would treat a report under the old id as a new loss.
+        // After a loss, a journal has its data back shortly before it gets a new id. Omit its
+        // position until it has that id. Peers would treat a report under the old id as another
+        // loss.
         let (data_journal, control_journal) = self.cluster.durability.read(|saved| {
             (
                 saved.loss.is_none().then_some(saved.data_journal),
@@ -373,8 +375,9 @@ impl Durability {
         Some(assignment.refill_sources(local_node, &view.state.all_bucket_quorums()))
     }
 
-    /// Returns the sources for a partial refill: a partition's remaining replicas, when too few
-    /// remain to hold every acknowledged write. Returns `None` if a complete refill is possible.
+    /// Returns the remaining replicas of a partition if they are too few to guarantee that they
+    /// hold every acknowledged write. A refill from them is called partial. Returns `None` if a
+    /// complete refill is possible.
     pub(crate) fn partial_refill_sources(
         &self,
         view: &View,

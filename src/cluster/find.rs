@@ -14,8 +14,8 @@ use ringfort_proto::cluster::address::is_address;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The fallback port for a supplied address without a port. The port of this node's first announced
-/// address is preferred, if there is one.
+/// A supplied address without a port gets the port of this node's first announced address. This
+/// default applies if the node has announced none.
 const DEFAULT_PEER_PORT: u16 = 7400;
 
 /// The result of checking whether a cluster member answers at an address.

@@ -122,8 +122,8 @@ impl PullRate {
 pub struct HandoffDriver {
     pulls: BTreeMap<PartitionId, PullTask>,
     /// Partitions for which this node already has some data. When the owner list of such a
-    /// partition changes, the node pulls only the differences. A partition stays in this set even
-    /// if its owner list changed again before the node reported the earlier pull.
+    /// partition changes, the node pulls only the differences. A finished pull counts even if the
+    /// owner list changed again before the pull was reported.
     held_partitions: BTreeSet<PartitionId>,
     /// The inputs of the last tick, if it found nothing to pull:
     /// `(Raft log index, is refilling, merged partitions)`. A node is refilling while it copies
@@ -135,21 +135,20 @@ pub struct HandoffDriver {
     hint_deliveries: BTreeMap<NodeId, JoinHandle<()>>,
     report_task: Option<JoinHandle<()>>,
     reported_at: Option<Instant>,
-    /// The layout version and the number of unsynced owners when unowned partitions were last
-    /// dropped successfully. An owner is unsynced until it reports that it has pulled its
-    /// partition.
+    /// `(layout version, number of unsynced owners)` at the last successful drop of unowned
+    /// partitions. An owner is unsynced until it reports that it has pulled its partition.
     ///
     /// The version alone cannot show when to drop again. A partition can switch to its new owners
     /// while one of them is still unsynced, and that owner's later report does not change the
     /// version.
     last_drop_inputs: Option<(u64, usize)>,
     /// The task that drops unowned partitions. On success it returns the new value of
-    /// `last_drop_inputs`, as captured at the start of the task. A change during the task therefore
-    /// triggers another drop.
+    /// `last_drop_inputs`. That value is captured when the task starts, so a later change of the
+    /// inputs triggers another drop.
     drop_task: Option<JoinHandle<Option<(u64, usize)>>>,
-    /// The layout version for which this node has already switched to a new actor (its writer id in
-    /// version vectors). One switch per version is enough: under that version, the node never
-    /// writes to the keys that it drops.
+    /// Before dropping keys, this node switches to a new actor (its writer id in version vectors).
+    /// This is the layout version of the last switch. One switch per version is enough, because
+    /// under that version the node never writes to the keys that it drops.
     actor_renewal_version: Arc<Mutex<Option<u64>>>,
 }
 
@@ -346,7 +345,7 @@ impl HandoffDriver {
         let is_refilling = handoff.durability.is_refilling();
 
         // Skip the scan below if the last tick found nothing to pull and its inputs are unchanged.
-        // The scan's other inputs matter only while there is something to pull.
+        // `last_idle_inputs` omits the inputs that matter only while there is something to pull.
         if let Some((log_index, was_refilling, merged_versions)) = &self.last_idle_inputs
             && (*log_index, *was_refilling) == (view.index, is_refilling)
             && handoff
@@ -594,7 +593,8 @@ async fn record_adopted_layout(handoff: &Handoff, view: &View) -> Result<(), Nod
 /// later tick starts over.
 ///
 /// Before the first removal in each layout version, the node switches to a new actor (writer id).
-/// An actor must know all of its earlier writes to a key, and removing the key erases them.
+/// An actor may write to a key only if it knows all of its earlier writes to that key. Removing the
+/// key erases that history, so the old actor must not write again.
 async fn drop_moved_keys(
     handoff: &Arc<Handoff>,
     view: &Arc<View>,
@@ -634,8 +634,8 @@ async fn drop_moved_keys(
                     return Ok(());
                 }
 
-                // The check is repeated for each removal, because this node may own the key again
-                // by then.
+                // Check the ownership again as each key is removed, because a layout change may
+                // have given the key back to this node.
                 let control = Arc::clone(&handoff.control);
                 let is_still_unowned = move |key: &IndexKey, _: &_| {
                     let view = control.view();

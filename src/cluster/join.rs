@@ -56,8 +56,8 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 const SEED_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 const AUTHORITY_SWITCH_MESSAGE: &str =
     "the machine has yet to switch to the cluster's new certificate authority";
-/// The file that holds the join request's random nonce until the node has joined. If a response is
-/// lost, the cluster recognises the repeated request by that nonce.
+/// The name of the file that holds the join request's random nonce until the node has joined. If a
+/// response is lost, the cluster recognises the repeated request by that nonce.
 pub const NONCE_FILE: &str = "knock";
 
 #[derive(Debug, thiserror::Error)]
@@ -291,8 +291,8 @@ fn join_instructions(token: &str, listeners: &[Listen], is_packaged: bool) -> (S
     };
 
     // Assume that the new machine gets the program as this machine did: from a package or as a
-    // download. `listeners` is empty if this node listens only on loopback. All nodes then run on
-    // one machine, and are not installed as services.
+    // download. If `listeners` is empty, this node listens only on loopback. In that case assume
+    // that all nodes run on one machine, with `ringfort run` rather than as installed services.
     let install_command = if is_packaged {
         "ringfort install"
     } else {

@@ -27,8 +27,8 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(150);
 const EXIT_REASON_BYTES_MAX: usize = 512;
 
 /// A peer's exit notice may overtake its last gossip message by up to this long, because the two
-/// use different connections. Gossip within this time after the notice does not count as a restart.
-/// Any real restart takes longer.
+/// use different connections. Gossip that arrives within this time after the notice is therefore no
+/// sign that the peer has restarted. Any real restart takes longer.
 const REORDERING_SLACK_MS: u64 = 300;
 
 static EXIT_SENDER: OnceLock<Arc<PeerExits>> = OnceLock::new();
@@ -123,9 +123,9 @@ impl PeerExits {
     }
 
     /// Records a crash report, and returns a description of the crash and its cause. The
-    /// description is a phrase to follow the node's name, such as "failed: …". If the report only
-    /// guesses the cause, the description comes from the node's exit notice, if any. Returns `None`
-    /// if an earlier report covered this exit.
+    /// description is a phrase to follow the node's name, such as "failed: …". Some reports only
+    /// guess the cause. For those, the node's exit notice provides the description, if one was
+    /// received. Returns `None` if an earlier report covered this exit.
     pub fn record_crash_report(&self, report: &Report) -> Option<(String, CrashCause)> {
         let cause = report.summary().cause();
         let Report {
@@ -140,8 +140,8 @@ impl PeerExits {
                 reported_exit_ms: Some(_),
                 ..
             }) => None,
-            // The node's supervisor sent an exit notice but could not store a report, which points
-            // to the disk.
+            // The node's supervisor process sent an exit notice, but could not write a crash report
+            // to disk. So the disk is the likely cause.
             Some(exit) if cause == CrashCause::Unrecorded => {
                 Some((exit.description, CrashCause::Disk))
             }
@@ -160,12 +160,13 @@ impl PeerExits {
         }
     }
 
-    /// Returns the stored record of the exit that `report` describes. Only a report that guesses
-    /// the cause can match, because only such a report has the start time of the process run.
+    /// Returns the stored record of the exit that `report` describes. Matching needs the start time
+    /// of the process that exited (`since_ms`). Only a report that guesses the cause has that time.
     ///
-    /// Clocks differ between machines, so an exit notice is matched by age: it must be younger than
-    /// the run's start. If the report was delayed for long, the notice of a short run may fail to
-    /// match.
+    /// Clocks differ between machines, so an exit notice is matched by durations. The time since
+    /// its arrival must be less than `run_age_ms`, the time from the process's start to the
+    /// report's creation. If the report arrives late and the process ran only briefly, the notice
+    /// may fail to match.
     fn recorded_exit_for(&self, report: &Report) -> Option<PeerExit> {
         let run_start_ms = report.since_ms?;
         let run_age_ms = report.id.created_ms().saturating_sub(run_start_ms);
@@ -195,7 +196,7 @@ impl PeerExits {
 
     fn current_exit(&self, node: NodeId, peer_state: &PeerState) -> Option<PeerExit> {
         // `Leaving` means that the node announced a stop or restart. It counts as down too, because
-        // a node that fails during a restart does not come back by itself.
+        // the node may have failed during that restart and may never come back.
         if !matches!(peer_state.status, Status::Down | Status::Leaving) {
             return None;
         }

@@ -75,7 +75,7 @@ struct BrokenLink {
     /// Whether some lanes are still up.
     is_any_lane_up: bool,
     /// Whether the peer's process appears frozen. On every lane, the peer accepted the TCP
-    /// connection but sent nothing, and all later dials have timed out.
+    /// connection but sent nothing. The flag stays set while all later dials time out.
     is_peer_frozen: bool,
 }
 
@@ -152,8 +152,8 @@ impl LinkMonitor {
                     ConnectionFailureKind::ConnectTimedOut,
                 ]);
         // Repeated dials fill the accept queue of a frozen process. Its kernel then drops further
-        // connection attempts, as if the machine were off. Keep reporting the earlier, more precise
-        // failure.
+        // connection attempts, as if the machine were off. Keep reporting the earlier
+        // `HandshakeTimedOut`, which describes the cause better.
         if is_peer_frozen
             && let Some(failure) = &mut failure
             && failure.kind == ConnectionFailureKind::ConnectTimedOut

@@ -107,8 +107,8 @@ impl Ring {
     ) -> OwnerView {
         let assignment = view.assignment(key.partition());
         // A partition has a current owner list, and a next one while it is moving. A list may be
-        // longer than the bucket's replica count. Report a list only if the node is one of the
-        // bucket's replicas in that list.
+        // longer than the bucket's replica count. Only its first owners then store the bucket.
+        // Report a list only if `owner` is among those.
         let is_replica_by_list: Vec<bool> = assignment
             .write_quorums(replication)
             .map(|quorum| quorum.owners.contains(&owner))

@@ -198,8 +198,8 @@ impl Membership {
 
     /// Runs the failure detector until the last phase of the node's shutdown.
     pub async fn run(self: Arc<Self>, transport: GossipTransport) {
-        // A node that does not listen for peers has nothing to do. It waits anyway, because a
-        // finished task would count as failed.
+        // If this node does not listen for peers, the task has nothing to do. It still waits for
+        // the shutdown, because returning early would count as a task failure.
         let GossipTransport {
             peers: Some(peers),
             gossip,
@@ -476,7 +476,7 @@ impl Liveness {
 }
 
 /// Returns the serving state that the peer reported, if the peer is up or suspect. Otherwise the
-/// report is stale, and this returns `Serving::No`.
+/// report is stale, and this returns `ServingStatus::No`.
 fn serving_state_of(peer_state: &PeerState) -> ServingStatus {
     match peer_state.status {
         Status::Up | Status::Suspect => peer_state
@@ -564,8 +564,8 @@ impl Gossiper {
         self.report_higher_incarnation(from);
     }
 
-    /// Notifies a peer if one of its earlier runs had a higher incarnation number than its current
-    /// run. That number must rise with each start, so the peer then restarts with a higher one.
+    /// A node's incarnation number must rise with each start. Notifies a peer if one of its earlier
+    /// runs had a higher number than its current run. The peer then restarts with a higher number.
     fn report_higher_incarnation(&self, node: NodeId) {
         let Membership {
             cluster, control, ..
@@ -625,8 +625,8 @@ impl Gossiper {
     }
 
     /// Forgets the nodes that the control state (the metadata that Raft replicates) lists as
-    /// removed. An unlisted node stays connected, because the local control state may be outdated
-    /// and that node may deliver a newer one.
+    /// removed. A node that the control state does not list at all stays connected. The local state
+    /// may be outdated, and that node may deliver a newer one.
     fn forget_removed_nodes(&mut self) {
         let state = self.membership.control.view().state.clone();
         for node in self.peers.peer_ids() {
@@ -636,8 +636,8 @@ impl Gossiper {
 
             self.detector
                 .remove_peer(node, MonotonicTime::now().as_millis());
-            // Keep the connection while the removed node is still a Raft voter, because the change
-            // of voters may arrive through that node.
+            // Keep the connection while the removed node is still a Raft voter, because this node
+            // may need it to receive the log entry that changes the voters.
             if !self.membership.control.raft.is_voter(node) {
                 self.peers.forget(node);
                 // Also forget the peers that are not yet known as members. They may have been
@@ -694,8 +694,8 @@ impl Gossiper {
                 .for_level(view.state.level().max(FormatLevel::of_release(
                     view.state.oldest_possible_release(),
                 ))),
-            // Recompute the membership digest, which peers compare with their own. It changes more
-            // often than the other digests.
+            // The digests are hashes of this node's state, which peers compare with their own.
+            // Recompute `members_digest`, because it changes more often than the others.
             digests: load_report.digests.map(|digests| StateDigests {
                 members_digest: digest_of_members(
                     &view.state,

@@ -38,8 +38,9 @@ impl Membership {
         }
     }
 
-    /// Handles an address notice from a node that cannot reach the Raft leader. Dials the sender at
-    /// its reported addresses, and sends it the addresses of all members.
+    /// Handles an address notice from a node that cannot reach the Raft leader. Adds
+    /// `reported_addresses` to the sender's dial addresses, and sends it the addresses of all
+    /// members.
     pub fn handle_address_notice(&self, sender: NodeId, reported_addresses: Vec<String>) {
         self.add_dial_addresses(sender, reported_addresses);
 

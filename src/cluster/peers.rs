@@ -1,4 +1,4 @@
-//! Implements the node's two messaging traits over the connections to its peers. [`PeerTransport`] carries
+//! Implements two messaging traits over the connections to its peers. [`PeerTransport`] carries
 //! requests, and [`RaftTransport`] carries Raft messages.
 
 use std::sync::{Arc, OnceLock};
@@ -16,7 +16,7 @@ use ringfort_proto::message::RaftResponseFrame;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::transport::{BoxedFuture, Lane, NoResponse, PeerTransport};
 
-/// The sender and the encoded message.
+/// An incoming gossip message: its sender and its encoded bytes.
 pub type GossipMessage = (NodeId, Vec<u8>);
 
 /// Sends this node's requests and Raft messages over the peer transport. A lane is the connection
@@ -24,8 +24,8 @@ pub type GossipMessage = (NodeId, Vec<u8>);
 pub struct PeerLanes {
     /// The transport, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// Raft responses carry the sender's durable journal positions, which serve to detect lost
-    /// writes. This is where they are recorded. It is set once the node has started.
+    /// Records the durable journal positions that peers attach to their Raft responses. The
+    /// positions are used to detect lost writes. The field is set once the node has started.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 

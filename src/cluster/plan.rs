@@ -1,6 +1,6 @@
-//! Runs the operator's commands that change the ring (the assignment of partitions to nodes). They
-//! stage or commit a plan, which is a proposed new assignment. Or they start a departure: a node
-//! leaves, is removed or is replaced.
+//! Runs the operator's commands that change the ring (the assignment of partitions to nodes). Some
+//! commands stage or commit a plan, which is a proposed new assignment. Others start a departure: a
+//! node leaves, is removed or is replaced.
 //!
 //! The Raft state machine decides the consequences (ADR 20). This file checks what that state
 //! machine cannot see, such as whether enough Raft voters would remain up.
@@ -386,9 +386,10 @@ impl Ring {
         })
     }
 
-    /// Fails if the node is restarting or went down only recently: it would come back only to hand
-    /// over all its data. A node that has been down for a long time may be replaced. So may a
-    /// running node, which hands all its data to other nodes before it leaves.
+    /// Fails if the node is restarting or went down recently, unless `gone_for_good` is set. Such a
+    /// node will probably come back, and would then have to hand over all its data. A node that has
+    /// been down for a long time may be replaced. So may a running node, which hands its data to
+    /// other nodes before it leaves.
     pub(crate) fn check_replaceable(
         &self,
         node: NodeId,
@@ -564,8 +565,8 @@ fn removed_owners(state: &State) -> Vec<NodeId> {
 /// Counts the partitions whose recovery needs `node`: another owner has lost its data, and cannot
 /// get all of it back without `node`.
 ///
-/// This check cannot be part of the Raft state machine. Older releases apply the same log, and must
-/// reach the same result for a removal.
+/// This check cannot be part of the Raft state machine. Nodes on older releases lack the check but
+/// apply the same log, and all nodes must reach the same result for a removal.
 fn count_recoveries_needing(state: &State, node: NodeId) -> usize {
     let bucket_quorums = state.all_bucket_quorums();
     let remains_member = |owner| owner != node && state.member(owner).is_some();

@@ -77,8 +77,8 @@ impl Membership {
             url: candidate.url,
             is_same_zone: candidate.zone == zone,
             zone: candidate.zone,
-            // Round the load to the same steps that the sort uses. Otherwise the list would change
-            // every few seconds.
+            // Round the load to the same steps that the sort uses. The exact load would make the
+            // response change every few seconds.
             load: candidate.load_percent / LOAD_STEP_PERCENT * LOAD_STEP_PERCENT,
         };
         candidates.into_iter().map(to_view).collect()
@@ -105,7 +105,8 @@ fn joining_or_full_members(state: &State) -> impl Iterator<Item = (NodeId, &Memb
 }
 
 /// Whether this node's devices can reach another node at `url`. A loopback URL works only if both
-/// nodes run on one machine. They are assumed to do so if their peer addresses share a host.
+/// nodes run on one machine. Two nodes count as being on one machine if `addresses` and
+/// `local_addresses` share a host.
 fn is_reachable(url: &str, addresses: &[String], local_addresses: &[String]) -> bool {
     !listen::is_loopback(url) || !hosts(addresses).is_disjoint(&hosts(local_addresses))
 }

@@ -3,7 +3,7 @@
 //! decisions. The main submodules are:
 //!
 //! - `scrub` checks the disk.
-//! - `compare` finds and repairs differing keys, and `answer` serves the peers' side of that.
+//! - `compare` finds and repairs differing keys, and `answer` responds to its requests on the peer.
 //! - `tombstones` purges deleted keys.
 //! - `view` reports this node's progress, and `nodes` reports the progress of all nodes.
 //!
@@ -138,9 +138,9 @@ impl Repair {
         }
     }
 
-    /// Returns a filter that accepts the buckets that both this node and `peer` own in this
+    /// Returns a filter that accepts a bucket if both this node and `peer` own it in this
     /// partition. Returns `None` if this node does not have the partition's data yet, or has not
-    /// adopted its current assignment of owners.
+    /// yet durably recorded the partition's current owners.
     fn shared_bucket_filter(
         &self,
         view: &View,
@@ -173,9 +173,9 @@ impl Repair {
         })
     }
 
-    /// Waits until the Merkle trees include all durable writes, so that two owners differ only by
-    /// writes in flight. Returns `None` if the storage index does not catch up in time. The wait is
-    /// short, so that a requesting peer does not time out.
+    /// Waits until the Merkle trees include all durable writes, so that only writes in flight can
+    /// make the trees of two healthy owners differ. Returns `None` if the storage index does not
+    /// catch up in time. The wait is short, so that a requesting peer does not time out.
     async fn wait_for_index(&self) -> Option<()> {
         let durable_sequence = self.store.journal().durable_sequence();
         if self.store.index_progress().applied_sequence() >= durable_sequence {
@@ -408,7 +408,7 @@ impl Worker<Option<RepairRounds>> for Repair {
 
     async fn work(self: &Arc<Self>, rounds: &mut Option<RepairRounds>) -> Wake {
         match rounds {
-            // The first comparison waits for one interval.
+            // The first call only creates the state. The first round follows one interval later.
             None => {
                 *rounds = Some(RepairRounds {
                     comparisons: Vec::new(),

@@ -58,7 +58,8 @@ impl Restarts {
     }
 
     /// Restarts `node`, and returns when it has begun to stop. Refuses if client requests would
-    /// fail, if an upgrade is in progress, or if the machine would not start again.
+    /// fail without the node, if an upgrade is in progress, or if the machine would not start
+    /// again.
     pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
@@ -145,10 +146,10 @@ impl Restarts {
         self.restart_trigger.send_replace(true);
     }
 
-    /// Restarts this machine with an incarnation number above `earlier_incarnation`, the number of
-    /// one of its earlier runs. The incarnation number must rise with each start, and peers ignore
-    /// a process with a lower one. No peer therefore relies on the current process, so the restart
-    /// needs no safety check.
+    /// Restarts this machine with an incarnation number above `earlier_incarnation`, which an
+    /// earlier run used. Does nothing if the saved number is already at least that high. The number
+    /// must rise with each start, so peers ignore the current process while its number is lower.
+    /// Stopping an ignored process harms no peer, so the restart needs no safety check.
     pub fn restart_above_incarnation(self: &Arc<Self>, earlier_incarnation: u64) {
         if self
             .cluster
@@ -181,8 +182,8 @@ impl Restarts {
     }
 
     /// Whether the cluster can serve requests without this node. This is stricter than
-    /// [`Self::check_restart`], which also allows a restart if the cluster lacks a spare replica
-    /// even with all nodes up.
+    /// [`Self::check_restart`]: the result is false for a cluster that has no spare replica even
+    /// with all nodes up.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
         let mut other_nodes = self.cluster.serving_nodes();
@@ -256,8 +257,8 @@ impl Restarts {
     /// Delays a stopping Raft leader until all peers know its last commit.
     ///
     /// Without the delay, an up-to-date peer could send requests to a lagging peer. The lagging
-    /// peer must catch up before it responds, which it cannot do until a new leader is elected.
-    /// Those requests would time out.
+    /// peer must catch up with the sender's Raft log before it responds, which it cannot do until a
+    /// new leader is elected. Those requests would time out.
     pub async fn wait_for_peers_to_catch_up(&self) {
         let local_node = self.cluster.identity.node;
         let is_leader = self.control.raft.leader() == Some(local_node);

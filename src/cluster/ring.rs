@@ -24,13 +24,13 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
 mod arrivals;
 
-/// Only this many of a partition's owners, the most preferred, count in the reported node shares
-/// and replica counts. It equals a bucket's default replica count `n`. Previews of rebalancing
-/// plans count the same way.
+/// The report counts only the first three owners of each partition, both for a node's share of the
+/// partitions and for replica counts. Three is a bucket's default replica count `n`. Previews of
+/// rebalancing plans count the same way.
 const COUNTED_OWNERS: usize = 3;
 
-/// Finds when the given node last logged, according to the copies of its log on other nodes. The
-/// time is in RFC 3339.
+/// Returns the time of the given node's last log line, in RFC 3339 format. It searches the copies
+/// of that log on other nodes.
 pub type FindLastLogTime = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// The assignment of partitions to nodes (the layout), as this node knows it.

@@ -183,7 +183,8 @@ pub(super) fn check_connection_limit(value: &str) -> Result<(), ValueError> {
 }
 
 /// Accepts a log filter such as `warn,ringfort::http=debug`. An item without `=` must be a level.
-/// The filter would treat any other word as a target, and mute all other targets.
+/// `EnvFilter` would treat a mistyped level such as `inof` as a target name, and mute all other
+/// targets.
 pub(super) fn check_log_filter(value: &str) -> Result<(), ValueError> {
     let is_level = |item: &str| item.parse::<LevelFilter>().is_ok();
     match list_items(value).find(|item| !item.contains('=') && !is_level(item)) {
@@ -380,7 +381,7 @@ pub(super) fn check_bucket_names(value: &str) -> Result<(), ValueError> {
 
 pub(super) fn check_backup_interval(value: &str) -> Result<(), ValueError> {
     // Require at least ten minutes. Machines take turns to create backups, and each machine checks
-    // only once a minute whether its backup is due.
+    // only once a minute whether its backup is due. That is too coarse for a shorter interval.
     let is_valid = units::parse_duration_ms(value)? >= 600_000;
     is_valid.then_some(()).ok_or(ValueError::BackupInterval)
 }
@@ -439,8 +440,8 @@ pub(super) fn check_host_names(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_cluster_names(value: &str) -> Result<(), ValueError> {
-    // A machine's TLS certificate lists at most 64 names. Besides the cluster's shared names, the
-    // machine's own names must fit.
+    // A machine's TLS certificate lists at most 64 names. Allow only 16 cluster-wide names, to
+    // leave room for the machine's own names.
     if list_items(value).count() > 16 {
         return Err(ValueError::TooManyClusterNames);
     }

@@ -1,5 +1,5 @@
-//! Finds the data directory in an invalid configuration, so that the node can report to its peers
-//! why it does not start.
+//! Finds the data directory even if the configuration is invalid. The node needs that directory to
+//! report to its peers why it does not start.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -66,8 +66,8 @@ pub struct ConfigError {
     pub reason: String,
 }
 
-/// The name of the configuration file in the data directory. It is read unless another file is
-/// specified.
+/// The name of the configuration file in the data directory. If this file exists, it is read unless
+/// the user specifies another file.
 pub const CONFIG_FILE_NAME: &str = "ringfort.toml";
 /// The configuration file that is read if no file is specified and the data directory contains
 /// none.
@@ -166,9 +166,9 @@ impl Config {
     }
 
     /// Whether this is the installed service and `backup_dir` is under /tmp or /var/tmp. systemd
-    /// deletes the service's copies of those directories at each stop (`PrivateTmp`). The installed
-    /// service is recognised by its data directory, so that `ringfort config check` in a shell
-    /// returns the same result.
+    /// gives the service private versions of those directories, and deletes them at each stop
+    /// (`PrivateTmp`). The installed service is recognised by its data directory, so that the check
+    /// also works outside systemd, in `ringfort config check`.
     fn has_backups_in_private_tmp(&self) -> bool {
         let is_in_tmp = ["/tmp", "/var/tmp"]
             .iter()
@@ -194,7 +194,7 @@ impl Config {
         Err(self.error_for_key(key, reason))
     }
 
-    /// Builds an error whose location is the source of the key `name`.
+    /// Builds an error that points to where the key `name` was set.
     fn error_for_key(&self, name: &str, reason: String) -> ConfigError {
         let location = self
             .values
@@ -203,7 +203,8 @@ impl Config {
         ConfigError { location, reason }
     }
 
-    /// Parses the text of a configuration file, on top of the defaults. Fails at the first error.
+    /// Loads the defaults and the default configuration file, if that file exists. Then applies
+    /// `text`, the contents of a configuration file. Fails at the first error.
     pub fn from_text(text: &str) -> Result<Self, ConfigError> {
         let mut config = Self::load(None, std::iter::empty(), &[])?;
         config.apply_file(Path::new("ringfort.toml"), text)?;
@@ -256,7 +257,7 @@ impl Config {
         environment: impl Iterator<Item = (OsString, OsString)>,
     ) -> Result<(), ConfigError> {
         for (variable, value) in environment {
-            // The variables of other programs need not be UTF-8.
+            // A name that is not UTF-8 belongs to another program's variable, so skip it.
             let Ok(variable) = variable.into_string() else {
                 continue;
             };

@@ -16,7 +16,8 @@ use ringfort_proto::privacy;
 /// directory.
 pub const BACKUPS_IN_DATA_DIR: &str = "backups";
 /// The value of `backup_dir` that turns backups off. It also works on machines that still run
-/// release 0.5.0. That release ignores the value as a relative path, and so creates no backups.
+/// release 0.5.0. That release takes "off" for a relative path, ignores it, and so creates no
+/// backups.
 pub const BACKUPS_OFF: &str = "off";
 /// The directory inside the data directory that holds the backups while `backup_dir` is not set.
 pub const DEFAULT_BACKUP_DIR: &str = "default-backups";
@@ -177,8 +178,8 @@ pub fn not_shared_message(name: &str) -> String {
     format!("there is no such setting; the most similar one is `{most_similar_key}`")
 }
 
-/// The lowest format level at which this setting may be stored. The format level is the version of
-/// the data formats that every machine's release supports.
+/// The lowest format level at which this setting may be stored. A format level is a version of the
+/// stored data formats. The cluster uses a level only once every machine's release supports it.
 pub fn required_level(key: &str, value: &str) -> FormatLevel {
     let is_plain_relay =
         key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
@@ -198,8 +199,8 @@ pub fn is_pem(value: &str) -> bool {
     value.contains(PEM_START)
 }
 
-/// Returns a value with passwords and signatures removed from its URLs. Returns `None` if the whole
-/// value is a password.
+/// Removes passwords and signatures from the URLs in `value`. Returns `None` if `key` is a password
+/// key, whose whole value is secret.
 pub fn redacted_value(key: &str, value: &str) -> Option<String> {
     if is_password(key) {
         None
@@ -355,15 +356,15 @@ impl Config {
                 .map(|value| value.reveal())
                 .filter(|value| self.check_shared_value(key, value).is_ok())
             {
-                // `set` fails only for a password key, because `Config` does not store passwords.
-                // Such keys are skipped.
+                // The value is already validated, so `set` fails only for a password key. Ignore
+                // that error, because `Config` does not store passwords.
                 let _set_result = merged.set(key, value.to_owned(), Source::Cluster);
             }
         }
         merged
     }
 
-    /// Describes each value that differs in `next`, for the audit log.
+    /// Describes each value that differs in `new_config`, for the audit log.
     pub fn describe_changes_to(&self, new_config: &Self) -> Vec<String> {
         self.differing_keys(new_config)
             .into_iter()
@@ -380,7 +381,8 @@ impl Config {
 }
 
 /// Whether the `user:password` part of a proxy URL contains a character that must be
-/// percent-encoded. URL parsing and redaction would take that character for the end of the part.
+/// percent-encoded. URL parsing and redaction would mistake that character for the end of the
+/// login.
 fn has_unescaped_login(url: &str) -> bool {
     let login = url
         .split_once("://")

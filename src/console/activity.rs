@@ -28,8 +28,8 @@ pub const PERIODS: [(&str, &str); 4] = [
     ("30d", "Last 30 days"),
 ];
 
-/// The maximum number of timeline entries shown, and likewise of log rows. The timeline page and
-/// the log page list the rest.
+/// The maximum number of timeline entries shown, and the maximum number of log rows. The timeline
+/// page and the log page list the rest.
 const ROWS_MAX: usize = 15;
 const CRASH_GROUPS_MAX: usize = 5;
 

@@ -82,8 +82,8 @@ const PAGES_BY_COMMAND: [(&[&str], &str); 19] = [
     (&["site"], "Machines › Second site"),
 ];
 
-/// Replacements for the word before a rewritten command or flag. For example, "run `ringfort …`"
-/// becomes "use the page …".
+/// Replacements for the word that precedes a rewritten command or flag. For example, "run
+/// `ringfort …`" becomes "use the page …".
 const VERB_REPLACEMENTS: [(&str, &str); 6] = [
     ("run ", "use "),
     ("Run ", "Use "),

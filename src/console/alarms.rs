@@ -25,8 +25,8 @@ pub struct AlarmView {
     pub summary: String,
     /// When the alarm was raised.
     pub since: String,
-    /// The cause, if it is always visible instead of collapsed. This applies to alarms about a
-    /// token, bucket or job, whose summary does not name the affected one.
+    /// The cause, if it is shown outside the collapsed details. Set if the summary alone says too
+    /// little, for example because it does not name the affected token, bucket or job.
     pub cause: Option<Prose>,
     /// The first sentence of the advice.
     pub to_do: Prose,
@@ -70,13 +70,14 @@ fn build_views(alarms: &[AlarmDocument], names: &MachineNames) -> Vec<AlarmView>
         .collect()
 }
 
-/// Returns the cause, the advice and the remedy, worded for the console instead of the command
-/// line.
+/// Returns the cause and the advice, worded for the console instead of the command line. Also
+/// returns the remedy: the console page on which to fix the problem.
 fn describe(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
     let remedy = Code::from_name(&alarm.code)
         .map(|code| Remedy::for_alarm(code, alarm.node, &alarm.facts()));
 
-    // If the app raised the alarm, its vendor wrote the advice. Leave that advice unchanged.
+    // If the hosted app raised the alarm, the app's vendor wrote the advice. Leave that advice
+    // unchanged.
     let advice = match &remedy {
         Some(remedy) if alarm.code != Code::AppAlarm.name() => {
             remedy.adapt_instructions(&alarm.to_do)

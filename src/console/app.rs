@@ -69,15 +69,15 @@ struct AppPage {
     notice: Option<(&'static str, String)>,
     /// The lasting changes (not brief spikes) in the metrics that concern the app.
     lasting_changes: Vec<LastingChange>,
-    /// A bucket that is at risk if the app starts after a restore. The bucket is replicated to a
-    /// second cluster, where the app's restored objects could overwrite newer values.
+    /// A bucket that could lose data if the app starts after a restore from a backup. The bucket is
+    /// replicated to a second cluster, where the app's restored state could overwrite newer values.
     endangered_bucket: Option<String>,
     charts: Charts,
     /// The calls to each function that the app exports.
     export_calls: TrafficTable,
     /// The app's calls to each external server.
     server_calls: TrafficTable,
-    /// One form for each server in `status`.
+    /// One form for each external server in `status.servers`.
     forms: Vec<ServerForm>,
 }
 

@@ -73,7 +73,8 @@ pub struct EventMark {
     pub text: String,
 }
 
-/// The number of event marks that fit side by side. Marks that are closer together are merged.
+/// The number of event marks that fit side by side. Two marks are merged if they are less than
+/// `1 / MARKS_MAX` of the chart's width apart.
 const MARKS_MAX: u64 = 40;
 /// The size limit for the combined text of merged marks.
 const MARK_TEXT_BYTES_MAX: usize = 240;
@@ -261,8 +262,8 @@ fn svg_path(data: &ChartData, values: &[Option<f64>], top_value: f64) -> String 
 
         let x = (at_ms - begin_ms) as f64 / data.span_ms.max(1) as f64 * VIEW_BOX_WIDTH;
         let y = VIEW_BOX_HEIGHT - value / top_value * VIEW_BOX_HEIGHT;
-        // Each segment starts with `h0`, a line of length zero. Round line caps show it as a dot,
-        // so an isolated point is visible.
+        // At the first point and after each gap, draw `h0`, a line of length zero. Round line caps
+        // show that line as a dot, so an isolated point is visible.
         let command = if continues_line { 'L' } else { 'M' };
         let dot = if continues_line { "" } else { "h0" };
         // Writing to a String cannot fail.
@@ -363,7 +364,7 @@ mod tests {
         let path = &draw(&plot).paths[0].path;
         assert!(path.matches(['M', 'L']).count() <= 180, "{path}");
         assert!(path.contains(" 0.0L"), "{path}");
-        // Thirteen such lines on one page must stay below 32 KiB.
+        // A page with thirteen such lines must need less than 32 KiB for their paths.
         assert!(path.len() * 13 < 32 * 1024, "{} bytes", path.len());
     }
 }

@@ -70,7 +70,8 @@ struct CrashReportPage {
 pub(super) struct CrashGroup {
     /// The reports' fingerprint, a hash that identifies the cause.
     pub(super) cause: String,
-    /// The number of crashes, including repeats and the reports beyond `rows`.
+    /// The number of crashes. It includes the reports that are omitted from `rows`, and repeated
+    /// crashes that have no report of their own.
     pub(super) count: u64,
     pub(super) rows: Vec<CrashView>,
 }
@@ -149,9 +150,9 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 }
 
 impl CrashReportPage {
-    /// The URL of the machine's log around the time of the crash. The report has only the crashed
-    /// process's lines. The full log adds the lines of the supervisor, the parent process that
-    /// restarts the node.
+    /// The URL of the machine's log around the time of the crash. The report has only the log lines
+    /// of the crashed process. The full log adds the lines of the supervisor, the parent process
+    /// that restarts the node.
     fn logs_url(&self) -> String {
         const MINUTE_MS: u64 = 60_000;
 

@@ -145,7 +145,7 @@ impl ChartBuilder {
         let extra_failure_line = extra_failure_series
             .zip(COLOUR_CLASSES.last().copied())
             .map(load_line);
-        // Select no series, because only the periods' ages are needed.
+        // Only the periods' ages are needed here, so the filter matches no series.
         let ages_s = Vec::from_iter(
             self.periods(&|_| false, CHART_POINTS)
                 .iter()

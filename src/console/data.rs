@@ -1,5 +1,5 @@
 //! The console's pages for buckets, keys and values. This file has their shared parts: routes, URLs
-//! and key formatting. A key may contain any bytes. It is percent-encoded in URLs, and pages escape
+//! and key formatting. A key may contain any bytes. URLs percent-encode the key, and pages escape
 //! its invisible or misleading characters.
 
 use std::fmt::Write as _;
@@ -92,7 +92,7 @@ pub fn escape(bytes: &[u8]) -> String {
 
 /// Returns the URL of a bucket's page.
 pub fn bucket_url(bucket: &str) -> String {
-    // `/data/new` is the wizard, so the URL of a bucket named `new` has one letter encoded.
+    // `/data/new` is the wizard, so the URL of a bucket named `new` has its `n` percent-encoded.
     if bucket == "new" {
         "/data/%6eew".to_owned()
     } else {
@@ -106,7 +106,8 @@ pub fn key_url(bucket: &str, segment: &str, key: &[u8]) -> String {
     format!("{}/{segment}?k={}", bucket_url(bucket), escape(key))
 }
 
-/// How often a key's URL occurs on the key's page. The links beside each value are not counted.
+/// How many times a key's URL occurs on the key's page. The links beside each value are not
+/// counted.
 const KEY_URLS_PER_PAGE: usize = 10;
 
 /// Returns the part of a key page's size budget that remains for values and the editor.

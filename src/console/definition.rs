@@ -1,5 +1,5 @@
 //! Converts between a definition and the fields of its HTML form. A definition is the configuration
-//! of, for example, a bucket, a scheduled task or an import source.
+//! of a resource, such as a bucket, a scheduled task or an import source.
 
 use std::collections::BTreeMap;
 
@@ -79,8 +79,9 @@ impl FieldNames {
     }
 
     /// Like [`Self::parse_form`], but an unchanged field keeps its exact stored text. For example,
-    /// a sheet or column name in a spreadsheet may end in a space or contain a line break. Trimming
-    /// would remove the space, and a browser's input drops the line break.
+    /// a sheet or column name in a spreadsheet may end in a space or contain a line break. The
+    /// submitted text would lose both: this parser trims spaces, and a browser's input field drops
+    /// line breaks.
     pub fn parse_edited_form<T: DeserializeOwned>(
         &self,
         form: &Form,

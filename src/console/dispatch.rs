@@ -1,6 +1,6 @@
 //! Renders a console page from within another request (the *original request*), with the rights of
-//! that request's caller. Live updates and refused form submissions render their pages here. They
-//! therefore show exactly what a reload would show.
+//! that request's caller. Live updates and refused form submissions use this module. It calls the
+//! page's normal handler, so the result is exactly what a reload would show.
 
 use std::sync::Arc;
 

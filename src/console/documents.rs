@@ -1,6 +1,6 @@
-//! `/documents` and `/routes`. A *document* is a named, versioned text that devices fetch. Its page
-//! shows the versions, a diff and an editor. A version is past, current, cancelled or *staged*
-//! (scheduled to take effect later).
+//! `/documents` and `/routes`. A *document* is a named, versioned text that devices fetch. A
+//! document's page shows its versions, a diff and an editor. A version is past, current, cancelled
+//! or *staged* (scheduled to take effect later).
 //!
 //! The routing table is also a document. It maps request paths to keys or redirects.
 
@@ -206,7 +206,7 @@ fn version_options(
     let from_ms = form.period("from")?.map(|from| from.first_ms);
 
     // Reject a time in the past here, so that the error names the form field. The Raft leader does
-    // the same check, but an error from another machine loses the field name.
+    // the same check, but the field name is lost when an error is sent between machines.
     if from_ms.is_some_and(|from_ms| {
         from_ms.saturating_add(PAST_START_TOLERANCE_MS) < node.cluster.earliest_time_ms()
     }) {
@@ -319,8 +319,8 @@ impl DocumentPage {
                 .is_none_or(|selected| selected.state == VersionState::Current)
     }
 
-    /// Returns the first staged version, skipping the selected version. The page warns about the
-    /// returned version, because a save does not replace it.
+    /// Returns the first staged version other than the selected one. The page warns that this
+    /// version will still take effect after a save.
     fn other_staged_version(&self) -> Option<&VersionView> {
         self.staged_versions
             .iter()
@@ -392,8 +392,8 @@ impl DocumentPage {
             .cloned();
 
         let last_staged_number = staged.iter().map(|entry| entry.version).max();
-        // The highest number among the current and staged versions detects concurrent edits,
-        // because every save changes it.
+        // Make saves conditional on the highest number among the current and staged versions. Every
+        // save changes that number, so a concurrent edit is detected.
         self.base_version = last_staged_number
             .max(
                 current
@@ -544,8 +544,9 @@ pub async fn change(
 ) -> HandlerResult {
     let name = name_of(&uri)?;
 
-    // Handle the rule form before the call to `with_conflict_check` below. For that form, the
-    // middleware's stale-form check has already made the change conditional.
+    // The form that edits one routing rule must skip `with_conflict_check` below. The middleware
+    // has already checked that this form is not stale, and has made its write conditional on the
+    // state that was checked.
     if name == routes::DOCUMENT_NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &context, &form)).await;
     }
@@ -613,7 +614,8 @@ pub async fn change(
         }
     }
 
-    // Save the new version before cancelling the old one, so that a refused save changes nothing.
+    // Save the new version before cancelling the staged version that it replaces, so that a refused
+    // save changes nothing.
     let (saved_number, is_new) = editor
         .save(
             &node,

@@ -38,7 +38,7 @@ impl FilterForm {
         self.0.iter().all(|(_, value)| value.is_empty())
     }
 
-    /// Whether any filter other than `text` is set.
+    /// Whether any filter is set, apart from the one named `text` (the search text).
     pub fn has_more_than_text(&self) -> bool {
         self.has_filter_other_than(&["text"])
     }

@@ -105,8 +105,8 @@ impl FleetsPage {
     }
 
     /// Builds the new fleet definition from the form. Fields that the user did not change keep
-    /// their stored values. A round trip through the form could alter them: the form rounds the
-    /// data volume limit, and parsing trims the access patterns.
+    /// their stored values. Parsing such fields again could alter them, because the form shows the
+    /// write quota (`volume`) rounded, and the parser trims the access patterns.
     fn edited_definition(&self, form: &Form) -> Result<Document, Problem> {
         let mut definition = parse_definition(form)?;
         let Some(fleet) = &self.fleet else {

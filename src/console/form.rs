@@ -32,7 +32,8 @@ const MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 /// The problem code that [`name_taken_error`] returns.
 pub(crate) const NAME_TAKEN_CODE: &str = "taken";
 
-/// The form size limit in the rescue console, which replaces the console when a node cannot start.
+/// The form size limit in the rescue console, a small console that is served when a node cannot
+/// start.
 const RESCUE_BYTES_MAX: usize = 8 * 1024;
 /// The size limit of ordinary forms. It fits the longest input (a URL, an invite or a list of
 /// keys), even if every byte is percent-encoded.

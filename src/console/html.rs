@@ -35,7 +35,7 @@ pub struct Document<'h> {
 
 pub struct Element {
     pub name: &'static str,
-    /// The names and HTML-escaped values of the attributes.
+    /// The attributes, as (name, HTML-escaped value) pairs.
     attributes: Vec<(String, String)>,
     start_tag_range: Range<usize>,
     /// The byte offset of the end tag. For an `<input>`, the offset just after the start tag.

@@ -1,7 +1,7 @@
-//! `/live`: server-sent events that keep an open page up to date. A *beat* occurs each time the
-//! node samples its metrics. At each beat, the stream renders the console's header again. It also
-//! renders the page whose URL is in the `page` query parameter. The stream ends when the node stops
-//! or the user loses a right.
+//! `/live`: server-sent events that keep an open page up to date. The stream sends one round of
+//! updates, called a *beat*, each time the node samples its metrics. Each beat renders the
+//! console's header, and the page whose URL is in the `page` query parameter. The stream ends when
+//! the node stops or the user loses a right.
 //!
 //! | event | data |
 //! |---|---|
@@ -51,7 +51,7 @@ struct LiveStream {
     page_url: Option<String>,
     /// The data last sent for each kind of event. Unchanged data is not sent again.
     last_sent: BTreeMap<&'static str, String>,
-    /// Counts the node's metric samples. Each change is a beat.
+    /// Counts the node's metric samples. Each increment triggers a beat.
     sample_counter: watch::Receiver<u64>,
     has_ended: bool,
     /// Counts this stream towards the limit on open live streams.

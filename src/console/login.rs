@@ -24,7 +24,7 @@ const CODE_PARAM: Param = Param::from_pattern(LINK_PATH);
 
 /// The route of a one-time sign-in link.
 pub const LINK_PATH: &str = "/sign-in/link/{code}";
-/// The route that sends a signed-in user on to the web pages of the app that the cluster hosts.
+/// The route that forwards a signed-in user to the hosted app's web pages.
 pub const CONTINUE_TO_APP_PATH: &str = web::sign_in::CONSOLE_SIGN_IN_PATH;
 
 /// A page that is sent with a `Refresh` header, which makes the browser open `next`. It is used
@@ -85,8 +85,8 @@ pub async fn sign_in_form(
     let next = page::safe_redirect_path(query.text("next")?.unwrap_or("/"));
 
     if context.is_htmx {
-        // The session has ended, and htmx was redirected here while it fetched a page fragment.
-        // Make it replace the whole page.
+        // The session has ended, so the htmx library was redirected here while it fetched a page
+        // fragment. Tell htmx to open the sign-in page as a full page, not as a fragment.
         Ok(htmx_sign_in_redirect(&headers))
     } else if node.access.is_unclaimed() && !node.single_sign_on.is_configured() {
         Ok(page::see_other("/claim"))
@@ -182,9 +182,9 @@ pub async fn open_link(
     })
 }
 
-/// Whether a person opened the link directly. Browsers report the origin of a navigation in
-/// `Sec-Fetch-Site`. A request without that header counts as direct only if it comes from this
-/// machine.
+/// Whether a person opened the link directly, for example from the address bar, and not from
+/// another site. Browsers report the origin of a navigation in `Sec-Fetch-Site`. A request without
+/// that header counts as direct only if it comes from this machine.
 fn is_opened_directly(request: &Request) -> bool {
     let fetch_site = request
         .headers()

@@ -39,8 +39,8 @@ const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
 /// The maximum number of machine names shown in a row that combines repeated lines.
 const MACHINES_SHOWN_MAX: usize = 3;
 
-/// The maximum displayed size of each of a line's `tracing` target, message and details. The
-/// download has the full text.
+/// The maximum displayed size of a line's message. The same limit applies separately to the line's
+/// `tracing` target and to its details. The download has the full text.
 const TEXT_SHOWN_BYTES_MAX: usize = 400;
 
 /// The `tracing` target of the log lines that mirror audit log entries.
@@ -70,11 +70,11 @@ struct LogsView {
     /// The rows of the table. Each is a line together with its repeats.
     groups: Vec<RepeatGroup>,
     histogram: Option<Histogram>,
-    /// The URL of the page with the lines before the histogram's period, or empty if there are
+    /// The URL of the page with lines older than the histogram's period, or empty if there are
     /// none.
     before_histogram_url: String,
     unresponsive_nodes: Vec<SilentView>,
-    /// The URL of the page with the lines before the table's last row, or empty if there are none.
+    /// The URL of the page with lines older than the table's last row, or empty if there are none.
     earlier_url: String,
     /// Whether the page shows the newest lines, that is, its URL has no `before` cursor.
     is_newest: bool,
@@ -219,8 +219,8 @@ async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
 fn covered_period(log_query: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64>> {
     const MINUTE_MS: u64 = 60_000;
 
-    // Start the period at the first line, even if the `since` filter is earlier. Older lines may be
-    // missing, because the search hit its limit or the log was rotated.
+    // Start the period at the page's oldest line, even if the `since` filter is earlier. Lines
+    // before that one may be missing, because the search hit its limit or the log was rotated.
     let first_ms = page.lines.first()?.record.stamp.ms();
     let last_ms = page.lines.last()?.record.stamp.ms();
 

@@ -24,7 +24,8 @@ const OPERATION_STYLES: [(&str, &str); OPERATIONS.len()] = [
     ("App and other", "c6"),
 ];
 
-/// The indexes of reads and writes in [`OPERATIONS`]. Their lines are shown even without traffic.
+/// The indexes of reads and writes in [`OPERATIONS`]. The chart lines of these two operations are
+/// shown even without traffic.
 const ALWAYS_SHOWN_INDEXES: [usize; 2] = [0, 1];
 /// The maximum number of lines in a chart that has one line per machine.
 const MACHINE_LINES_MAX: usize = 6;
@@ -244,7 +245,7 @@ impl TimeSlots {
     }
 }
 
-/// Returns a mark on the time axis for each event in `activity`.
+/// Returns a marker on the time axis for each event in `activity.chart_marks`.
 pub fn event_marks(activity: &Activity) -> Vec<EventMark> {
     activity
         .chart_marks

@@ -1,5 +1,5 @@
 //! `/members`: a paged list of all machines with their state, connection and load, and the form
-//! that creates join commands. The page updates live if JavaScript is enabled.
+//! that invites new machines. The page updates live if JavaScript is enabled.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ pub mod one;
 pub const LIST_PATH: &str = "/members";
 /// The path of the form action that creates invites and shows their join commands.
 pub const INVITE_PATH: &str = "/members/invite";
-/// The maximum number of invites per form submission. For more machines, a script can call
-/// `ringfort invite`.
+/// The maximum number of invites per form submission. Each invite lets one machine join the
+/// cluster. For more machines, a script can call `ringfort invite`.
 const INVITES_MAX: usize = 5;
 /// The invite lifetimes that the form offers, as (value, label) pairs. The first is the default.
 pub const LIFETIMES: [(&str, &str); 3] = [("24h", "A day"), ("1h", "An hour"), ("7d", "A week")];
@@ -103,8 +103,8 @@ struct MembersPage {
     filter: MemberFilter,
     may_invite: bool,
     join_commands: Option<JoinCommands>,
-    /// The preselected number of invites: normally one, but two in a single-machine cluster, so
-    /// that it grows to three machines.
+    /// The preselected number of invites. It is normally one. A single-machine cluster gets two, so
+    /// that the cluster grows to three machines.
     default_invite_count: usize,
     success_message: &'static str,
 }
@@ -169,8 +169,8 @@ enum AgeMeaning {
     Uptime,
     /// The machine does not respond, so the age is its downtime.
     Downtime,
-    /// The age is hidden. It would mislead, because a status such as draining or leaving does not
-    /// begin with a change of liveness.
+    /// The age is hidden. Beside a status such as draining or leaving, it would read as the
+    /// duration of that status, although it measures the time since the machine went up or down.
     Unrelated,
 }
 
@@ -226,10 +226,10 @@ pub struct MemberRow {
     zone: String,
     /// The URL at which devices (clients) reach the machine.
     url: Option<String>,
-    /// The first address that other machines try when they connect to this machine.
+    /// The first address that other machines try when they connect to the listed machine.
     address: Option<String>,
     state: StatusIndicator,
-    /// The state of the local machine's connection to this machine.
+    /// The state of the connection from the local machine to the listed machine.
     link: StatusIndicator,
     /// Whether the machine accepts requests from devices.
     serving: StatusIndicator,
@@ -255,7 +255,7 @@ pub struct MemberRow {
     figures: Option<FiguresView>,
 }
 
-/// Returns the indicator for a machine's membership state.
+/// Returns the indicator for a machine's liveness and membership state, such as up or joining.
 pub fn state_indicator(member: &MemberView) -> StatusIndicator {
     let down_indicator = |tone, icon, word| {
         StatusIndicator::new(tone, icon, word).with_age_meaning(AgeMeaning::Downtime)
@@ -333,8 +333,8 @@ pub fn explanation(member: &MemberView) -> String {
     )
 }
 
-/// Returns the machine's drain, if the machine is both drained and running. A drained machine tells
-/// devices to use other machines.
+/// Returns the reason and end time of the machine's drain, if the machine is drained and running. A
+/// drained machine tells devices to use other machines.
 pub fn active_drain(member: &MemberView) -> Option<DrainView> {
     if is_running(member) {
         member.drain.clone()
@@ -514,8 +514,8 @@ fn notes(all_rows: &[MemberRow]) -> Vec<String> {
         )),
     };
 
-    // Omit the loopback note while any machine is down. Users would mistake the `--listen` option
-    // for the cause of the outage.
+    // Omit the loopback note while any machine is down. The note recommends changing `--listen`, so
+    // users would mistake that option for the cause of the outage.
     if let Some(machines_phrase) = machines_phrase
         && !all_rows.iter().any(|row| row.is_down)
     {

@@ -216,7 +216,7 @@ pub fn unused_tab_paths(node: &Node) -> Vec<&'static str> {
 }
 
 impl Tabs {
-    /// Returns the tabs for the page with this title, or `None` if the page belongs to no tab.
+    /// Returns the tab bar for the page with this title, or `None` if the page belongs to no tab.
     pub fn of(
         section: Section,
         title: &str,

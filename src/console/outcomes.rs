@@ -17,8 +17,8 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
 
-/// The number of series per page. Recently active series are sorted first, with failures ahead of
-/// the rest.
+/// The number of series per page. Series that were active in the last hour are listed first. Among
+/// the active and among the inactive series, those that count failures come first.
 const ROWS_PER_PAGE: usize = 50;
 
 #[derive(Template)]
@@ -33,7 +33,7 @@ struct OutcomesPage {
     range: Range,
     view: OutcomesView,
     charts: Charts,
-    /// A note that the charts lack the counts of removed machines.
+    /// A note that the charts lack the data that removed machines had recorded.
     removed_machines_note: Option<String>,
     /// The series on this page, each with its sparkline.
     rows: Vec<(SeriesView, Sparkline)>,

@@ -39,8 +39,8 @@ mod workload;
 
 /// The maximum number of machines that are shown as tiles. Machines that need attention come first.
 const TILES_MAX: usize = 12;
-/// The number of causes that are listed under the health summary. More would push the machine tiles
-/// off the first screen. A link leads to the remaining causes.
+/// How many causes of the cluster's health status are listed under the health summary. More would
+/// push the machine tiles off the first screen. A link leads to the remaining causes.
 const CAUSES_SHOWN: usize = 1;
 /// The timeout for collecting the machines' device counts. It is short, because the page must load
 /// promptly even when a machine hangs.
@@ -56,8 +56,8 @@ struct OverviewPage {
 }
 
 struct OverviewView {
-    /// What the software vendor is waiting for an operator to decide: a request for a support
-    /// bundle, and offers of new versions.
+    /// The software vendor's requests and offers that await an operator's decision. The vendor can
+    /// request a support bundle, and offer new versions.
     pending_vendor_decisions: PendingDecisions,
     /// The cluster's overall health, with its causes.
     verdict: Verdict,
@@ -85,7 +85,7 @@ struct OverviewView {
     tiles: Vec<MachineTile>,
     hidden_machine_count: usize,
     totals: Totals,
-    /// A note that the charts lack the counts of removed machines.
+    /// A note that the charts lack the data that removed machines had recorded.
     removed_machines_note: Option<String>,
     charts: Charts,
 }
@@ -143,8 +143,8 @@ struct Totals {
     disk_forecast: String,
 }
 
-/// The setup checklist of a new cluster. It is hidden once the cluster is in use, and both backups
-/// and alarm emails are configured.
+/// The setup checklist of a new cluster. It is hidden once all three hold: the cluster is in use,
+/// backups are configured, and alarm emails are configured.
 struct SetupChecklist {
     /// The name of the first bucket, if there is one.
     first_bucket_name: Option<String>,
@@ -228,8 +228,8 @@ async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
     chart_builder.marks = machine_charts::event_marks(&activity);
     let mut machine_charts = TimeSlots::of(&activity, range, WallTime::now().as_millis())
         .charts(&activity, &machine_names);
-    // Drop the request rate chart. The workload charts already show that rate, with a separate line
-    // for the app's calls.
+    // Drop the request rate chart. The charts in `Workload` already show that rate, with a separate
+    // line for the app's calls.
     machine_charts.retain(|chart| chart.id != "chart-rate");
 
     let fault_tolerance = node.ring.fault_tolerance();

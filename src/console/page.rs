@@ -124,7 +124,7 @@ impl Theme {
 
 /// A request or response extension that marks a page as a snapshot: a one-time view, such as the
 /// result of a form. Holds the URL under which the page is shown. A snapshot has no live updates,
-/// because they would replace it with the usual content of that URL.
+/// because an update would replace the one-time view with the usual content of that URL.
 #[derive(Debug, Clone)]
 pub struct SnapshotUrl(pub String);
 
@@ -176,9 +176,9 @@ impl RequestContext {
         }
     }
 
-    /// Makes the caller's changes conditional on the current cluster metadata. This closes the race
-    /// between a handler's checks and its write: the write fails if somebody else has meanwhile
-    /// edited the same resource or taken the same name.
+    /// Makes the caller's changes conditional on the current cluster metadata (optimistic
+    /// concurrency control). This closes the race between a handler's checks and its write. The
+    /// write fails if somebody else has meanwhile edited the same resource or taken the same name.
     pub async fn with_conflict_check(self, node: &Node) -> Self {
         node.control.catch_up_if_possible().await;
         Self {
@@ -208,7 +208,7 @@ impl FromRequestParts<Rescue> for RequestContext {
 /// it in the field `page`.
 #[derive(Debug, Clone)]
 pub struct Page {
-    /// The title of the document and of its main heading.
+    /// The text of the page's `<title>` element and main heading.
     pub title: String,
     /// The section that the navigation highlights.
     pub section: Section,
@@ -218,7 +218,8 @@ pub struct Page {
     pub user: String,
     /// The caller. A page offers only the actions that the caller may take.
     pub caller: Caller,
-    /// Whether the caller may see the node's status. If not, the page shows only the node's name.
+    /// Whether the caller may see the node's status. If not, the frame shows the node's name, but
+    /// no status or navigation.
     pub observes: bool,
     pub theme: Theme,
     /// The path and query of this page.
@@ -248,9 +249,9 @@ impl Page {
         title: impl Into<String>,
     ) -> Self {
         let may_observe = context.caller.may(Need::Observe) && !context.caller.is_limited();
-        // A token without access to any page, such as a device's token, is not shown as signed in.
-        // A user with a session always is, because the user menu holds the links for signing out
-        // and changing the password.
+        // A caller whose token opens no page, such as a device, is not shown as signed in. A user
+        // with a browser session is always shown as signed in, because the user menu holds the
+        // links for signing out and changing the password.
         let shows_user = may_observe || context.caller.via == Via::Session;
         Self {
             title: title.into(),
@@ -367,8 +368,8 @@ impl Page {
         self.alarms.iter().min_by_key(|alarm| alarm.severity)
     }
 
-    /// Returns the alarm count for the header, which is always at least 1. Alarms that are caused
-    /// by another alarm are not counted, because they need no action of their own.
+    /// Returns the alarm count to show in the header. The result is always at least 1. Alarms that
+    /// are caused by another alarm are not counted, because they need no action of their own.
     pub fn alarm_count(&self) -> u64 {
         self.alarms
             .iter()
@@ -439,16 +440,17 @@ pub fn to_html(template: &impl Template) -> Result<String, Problem> {
     })
 }
 
-/// Renders the result of a form as a snapshot. The browser shows it at `url`, not at the URL of the
-/// page that contained the form.
+/// Renders the result of a form as a snapshot (a page without live updates). The browser shows it
+/// at `url`, not at the URL of the page that contained the form.
 pub fn render_at_url(url: String, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(SnapshotUrl(url));
     Ok(response)
 }
 
-/// Refuses a form submission. The middleware inserts `problem` into the rendered `template`. Use
-/// this function if the form's usual page lacks something that the user needs to correct the input.
+/// Refuses a form submission, and shows `problem` on `template` instead of on the form's usual
+/// page. The middleware inserts the message. Use this function if the user needs an extra control
+/// to correct the input, such as a confirmation check box.
 pub fn refuse_on_page(problem: Problem, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(Refused(problem));
@@ -470,8 +472,8 @@ pub(crate) fn with_status_of(problem: &Problem, mut response: Response) -> Respo
     response
 }
 
-/// Returns the entry of `messages` whose key equals the query parameter `done`. Returns an empty
-/// string if the parameter is absent.
+/// Returns the success message that the query parameter `done` selects from the (key, message)
+/// pairs in `messages`. Returns an empty string if the parameter is absent.
 pub fn success_message(
     uri: &Uri,
     messages: &[(&str, &'static str)],

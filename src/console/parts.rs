@@ -1,8 +1,8 @@
 //! Reusable page fragments: the parts of the layout, and the most frequently used macros of
 //! `parts.html`. Each fragment is a separate askama template.
 //!
-//! Separate templates keep the binary small, because each is compiled only once. In contrast,
-//! askama expands a layout into every page, and a macro into every call. Each template escapes its
+//! A separate template is compiled only once, which keeps the binary small. In contrast, askama
+//! inlines a layout into every page, and a macro into every call site. Each fragment escapes its
 //! own values, so its output is [`HtmlSafe`].
 
 use askama::Template;
@@ -80,8 +80,8 @@ pub struct Cause<'a> {
 impl HtmlSafe for Cause<'_> {}
 
 impl Cause<'_> {
-    /// Returns the URL of a page with details on the change. That page needs no more access than
-    /// viewing the change does.
+    /// Returns the URL of a page with details on the change. Any user who may see the change may
+    /// also open that page.
     fn details_url(&self) -> Option<String> {
         let series = &self.change.series;
         if self.change.resources.contains(&Resource::APP) {

@@ -1,6 +1,6 @@
 //! `/presence`: shows which devices are online. A device reports its presence (online status) under
-//! an id in a bucket. The page lists either the online ids with the machines that receive their
-//! reports, or the ids that have departed (gone offline).
+//! an id in a bucket. The page has two views. One lists the online ids, with the machines that
+//! receive their reports. The other lists the ids that have departed (gone offline).
 
 use askama::Template;
 use axum::extract::State;
@@ -105,7 +105,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         )
     };
 
-    // Drop the departures of ids that are online again, according to this page of the listing.
+    // Drop the departures of ids that are online again. Only the ids on the current page of
+    // `online_listing` are checked.
     departures.retain(|departure| {
         online_listing
             .ids

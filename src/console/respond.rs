@@ -34,7 +34,7 @@ use ringfort_proto::control;
 const PAGE_FIELD: &str = "_page";
 /// The hidden field that marks a form for editing a key's value (HTML attribute `data-value-edit`).
 /// The form's handler first checks the value's version, and then writes. The middleware holds a
-/// lock across both steps.
+/// lock across both steps, so that no other edit of that key on this machine runs between them.
 const VALUE_EDIT_FIELD: &str = "_value_edit";
 /// The query parameters that select a success message. They are removed from the URL in
 /// [`PAGE_FIELD`], so that an old success message does not appear beside a new refusal.
@@ -120,8 +120,8 @@ impl Responder {
             return postprocess_response(response, &original_request.context).await;
         };
 
-        // Show a refused `GET` on a form only if the user can correct the request there. The two
-        // such cases are an invalid filter and a refused download.
+        // Show the error of a refused `GET` on a form only if the user can correct the request
+        // there. The two such cases are an invalid filter and a refused download.
         let is_invalid = matches!(
             problem.status,
             StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY
@@ -254,8 +254,9 @@ impl Responder {
             {
                 Ok(base_state) => original_request.context.caller.based_on(base_state),
                 Err(problem) => {
-                    // A duplicate submission can appear stale, because the first submission may
-                    // have been stored in normalized form, such as `1d` for `24h`.
+                    // A duplicate submission can appear stale. For example, the first submission
+                    // sends `24h`, which is stored as `1d`. The duplicate's `24h` then differs from
+                    // the stored value, as if somebody else had changed it.
                     if let Some(response) = last_edit.replay_if_duplicate(edit_id()) {
                         return Ok(response);
                     }
@@ -415,8 +416,8 @@ pub fn postprocess_page(page_html: &str, context: &RequestContext) -> Result<Str
             continue;
         }
 
-        // The hidden fields are inserted at the start of the form, because parsing of an upload
-        // stops at the file field.
+        // The hidden fields are inserted at the start of the form, because the server ignores any
+        // fields that follow the file in an upload.
         let mut hidden_fields = String::new();
         if element.attr("action").as_deref() != Some(&current_url) {
             hidden_fields += &hidden_input(PAGE_FIELD, &current_url);
@@ -434,15 +435,17 @@ pub fn postprocess_page(page_html: &str, context: &RequestContext) -> Result<Str
             hidden_fields += &hidden_input(VALUE_EDIT_FIELD, "");
         }
 
-        // Turn autocomplete off. With it, the Back button would restore outdated input beside
-        // up-to-date hidden fields. Saving that form would undo somebody's change.
+        // Turn autocomplete off. Otherwise the Back button would restore outdated input beside
+        // up-to-date hidden fields. That form would pass the staleness check, and undo somebody's
+        // change.
         if is_edit_form || has_version_field {
             document[form.element].set_attr("autocomplete", "off");
         }
         document.prepend(form.element, hidden_fields);
     }
 
-    // Keep all links for an anonymous caller, because they redirect to the sign-in page.
+    // Keep all links for an anonymous caller. Following a link to a protected page takes that
+    // caller to the sign-in page.
     if context.caller.via != Via::Anonymous {
         disable_forbidden_links(&mut document, context);
     }

@@ -39,7 +39,7 @@ pub mod what_if;
 pub const RING_PATH: &str = "/ring";
 /// The action that stages a plan to spread the partitions over all machines.
 pub const STAGE_PATH: &str = "/ring/stage";
-/// The action that commits the staged plan.
+/// The action that commits the staged plan, which starts its partition transfers.
 pub const COMMIT_PATH: &str = "/ring/commit";
 /// The action that discards the staged plan.
 pub const CLEAR_PATH: &str = "/ring/clear";
@@ -324,8 +324,8 @@ impl RingPageView {
     }
 }
 
-/// Describes a partition. Only the first `replica_count_max` owners are listed, because no bucket
-/// has more replicas.
+/// Describes a partition. A bucket with `n` replicas uses a partition's first `n` owners, so only
+/// the first `replica_count_max` owners are listed.
 fn describe_partition(
     partition: &PartitionView,
     replica_count_max: usize,

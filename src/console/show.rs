@@ -86,8 +86,8 @@ pub fn truncate_with_ellipsis(text: &str, chars_max: usize) -> String {
     }
 }
 
-/// Capitalises a message and ends it with a full stop. If the first word ends in a colon, it is a
-/// name and keeps its case, as in `ann: removes node 4`.
+/// Capitalises a message and ends it with a full stop. A first word that ends in a colon is treated
+/// as a name and keeps its case, as in `ann: removes node 4`.
 pub fn sentence(text: &str) -> String {
     let starts_with_name = text
         .split(' ')
@@ -164,7 +164,7 @@ pub trait Message {
 
 impl Message for str {
     /// Unlike [`Prose`], this does not reformat timestamps. An error message may quote a timestamp
-    /// from the input, or show the expected format.
+    /// from the input or show the expected format, so its timestamps must stay as written.
     fn to_html(&self) -> String {
         let paired_backtick_count = self.matches('`').count() / 2 * 2;
         let part_to_html = |(index, part): (usize, &str)| {

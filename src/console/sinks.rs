@@ -1,6 +1,6 @@
-//! `/sinks`: lists and edits sinks. A sink delivers the changes in buckets to another system as
-//! events. A sink's page shows its parked events, which are set aside as in a dead-letter queue. It
-//! also shows the sink's balance: hourly counts of delivered, waiting, parked and dropped changes.
+//! `/sinks`: lists and edits sinks. A sink sends each data change in its buckets to another system,
+//! as an event. A sink's page shows its parked events (its dead-letter queue). The page also shows
+//! the sink's balance: hourly counts of delivered, waiting, parked and dropped changes.
 
 use std::collections::BTreeSet;
 
@@ -257,7 +257,7 @@ impl SinksPage {
     }
 
     /// Returns the buckets that get a checkbox. The sink's current buckets are always included,
-    /// because saving the form would otherwise remove them from the sink.
+    /// because saving the form would remove any bucket without a checkbox from the sink.
     fn offered_buckets(&self) -> BTreeSet<&String> {
         self.eligible_buckets
             .iter()

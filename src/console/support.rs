@@ -1,6 +1,6 @@
 //! `/support`: creates support bundles (archives of diagnostic data) and sends them to the software
-//! vendor, who has no access to the cluster. The vendor can also request a bundle through its hub,
-//! which is a cluster that the vendor runs.
+//! vendor, who has no access to the cluster. The vendor can also request a bundle through its
+//! *hub*, a separate Ringfort cluster that the vendor operates.
 
 use askama::Template;
 use axum::extract::State;

@@ -87,9 +87,9 @@ struct TaskPanel {
 }
 
 impl TasksPage {
-    /// Whether the page shows the form that defines a task. A source's task has no form here.
-    /// Neither has a continuously running task (`always`), because it has no schedule or other
-    /// option to edit.
+    /// Whether the page shows the form that defines a task. The form is hidden for a task that runs
+    /// a source. It is also hidden for a continuously running task (`always`), which has no
+    /// schedule or other option to edit.
     fn has_form(&self) -> bool {
         !self.is_source_task
             && self

@@ -60,8 +60,8 @@ fn parse_prefix(value: &HeaderValue) -> Option<String> {
 }
 
 /// Adds the prefix to a redirect's `Location`. Returns `None` if the location is not a local path,
-/// or already has the prefix. For example, a form's return path (its `next` field) is submitted
-/// with the prefix.
+/// or already has the prefix. The prefix is already present if, for example, the location comes
+/// from a form's return path (its `next` field).
 fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> {
     let location = location.to_str().ok().filter(|location| {
         location.starts_with('/') && !location.starts_with(&format!("{prefix}/"))
@@ -70,8 +70,8 @@ fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> 
 }
 
 /// Adds the prefix to each HTML attribute value that starts with `/`. Page text and form field
-/// values stay unchanged, because they are user data: submitting the form would save the prefix.
-/// The exception is the `next` field, which holds the form's return path.
+/// values stay unchanged, because they are user data. A prefix added to a field would be saved with
+/// the form. The exception is the `next` field, which holds the form's return path.
 fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;

@@ -64,8 +64,8 @@ fn boundary(headers: &HeaderMap) -> Option<String> {
     multer::parse_boundary(headers.get(header::CONTENT_TYPE)?.to_str().ok()?).ok()
 }
 
-/// Feeds the request body to the multipart parser on demand, one chunk at a time. Given the body
-/// directly, the parser would buffer all incoming data without a limit.
+/// Feeds the request body to the multipart parser on demand, one chunk at a time. If the parser
+/// read the body directly, it would buffer all incoming data without a limit.
 struct ParserInput {
     chunks: BodyChunks,
     /// The slot from which the parser takes its next chunk. `Some(None)` marks the end of the body.
@@ -239,8 +239,8 @@ mod tests {
     use super::{Form, Upload};
     use ringfort_http::problem::Problem;
 
-    /// Parses `body`, delivered in chunks of `chunk_size` bytes. Returns three values: the form
-    /// fields and the file name, the file's content, and whether reading the file failed.
+    /// Parses `body`, delivered in chunks of `chunk_size` bytes. Returns the pair (form fields,
+    /// file name), then the file's content, then whether reading the file failed.
     async fn parse_upload(
         body: &[u8],
         chunk_size: usize,

@@ -1,10 +1,11 @@
 //! Maintains a second copy of the control state (the cluster's replicated metadata) in snapshot
 //! format. The file is next to the control directory, which holds the Raft log and snapshot.
 //!
-//! Ids, such as bucket ids, are assigned when a log entry is applied, and are not stored in the
-//! entry. If an entry is lost, the ids of later buckets cannot be derived from the log. The copy
-//! preserves them. It is written whenever ids or members change, after each change by an operator,
-//! with each snapshot, and when Raft shuts down.
+//! Ids, such as bucket ids, are taken from a counter when a log entry is applied, and are not
+//! stored in the entry. A lost entry may have advanced the counter, so the ids of later buckets
+//! cannot be derived from the log. The copy preserves those ids. The copy is written whenever ids
+//! or members change, after each change by an operator, with each snapshot, and when Raft shuts
+//! down.
 //!
 //! The copy has three further uses. It replaces a damaged snapshot. It preserves the peers'
 //! addresses and keys. It reveals that the control directory was rolled back to an older version.
@@ -168,8 +169,8 @@ fn has_essential_change(old: &StateView, new: &StateView) -> bool {
     old.membership != new.membership
         || old.state.id_counters() != new.state.id_counters()
         || old.state.members != new.state.members
-        // With an outdated bucket list, a finished restore from backup would appear unfinished. The
-        // alarm about that would advise the operator to drop the restored data.
+        // After a repair from a copy with outdated buckets, a finished restore from backup would
+        // appear unfinished. An alarm would then advise the operator to drop the restored data.
         || old.state.buckets != new.state.buckets
         // Each change by an operator, such as blocking a device, adds an audit entry.
         || old.state.audit.entries().next_back() != new.state.audit.entries().next_back()

@@ -54,7 +54,7 @@ impl Fork {
     }
 
     /// Removes the file durably. If the file reappeared after a crash, the next start would drop
-    /// the data of the new history.
+    /// those bucket ids again, although they now hold data of the new history.
     pub fn remove(control_dir: &Path) -> io::Result<()> {
         std::fs::remove_file(path(control_dir))?;
 

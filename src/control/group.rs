@@ -56,8 +56,8 @@ mod tests;
 
 pub use membership::ReconcileError;
 
-/// The number of resource locks. They serialize commands that change the same resource, such as a
-/// bucket. Each resource is hashed to a lock; a collision only causes a needless wait.
+/// The number of resource locks. The locks serialize commands that change the same resource, such
+/// as a bucket. The hash of a resource selects its lock; a collision only causes a needless wait.
 const RESOURCE_LOCK_COUNT: usize = 256;
 
 /// A snapshot is triggered after this many bytes have been written to the Raft log.
@@ -70,15 +70,16 @@ const LOG_ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 64;
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further commands are rejected with HTTP 503.
 const PENDING_PROPOSALS_MAX: usize = 256;
-/// openraft's leader lease: how long a voter refuses votes after a message from the leader.
-/// Pre-votes are refused for `CONTROL_LEASE`, which is longer. A voter that grants a pre-vote
-/// therefore also grants the vote that follows.
+/// openraft's leader lease: how long a voter refuses votes after a message from the leader. A voter
+/// refuses pre-votes for a longer time, `CONTROL_LEASE`. By the time it grants a pre-vote, this
+/// lease has therefore expired, and cannot block the vote that follows.
 const OPENRAFT_LEASE: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, including the voter's disk sync. openraft requires this
 /// timeout to be shorter than `OPENRAFT_LEASE`.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(590);
-/// The longest that a request waits for this node to catch up. Even over a slow link, the node
-/// receives about 1 MB in that time.
+/// The longest that a request waits for this node to catch up. The wait lasts this long only while
+/// large entries are still arriving. Even over a slow link, the node receives about 1 MB in that
+/// time.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The timeout for a snapshot chunk. For the last chunk, it includes installing the snapshot.
 const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -123,11 +124,11 @@ struct Inner {
     must_restart: watch::Receiver<bool>,
     /// Keeps this node from voting while it may have lost earlier votes or entries.
     vote_guard: Mutex<VoteGuard>,
-    /// The time since which each currently down member has been down.
+    /// For each member that is down, the time at which it was first seen to be down.
     down_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// Limits the pending commands to `PENDING_PROPOSALS_MAX`.
     proposal_permits: Arc<Semaphore>,
-    /// Serialize the commands that change the same resource. See [`Self::lock_resource`].
+    /// The locks that serialize commands on the same resource. See [`Self::lock_resource`].
     resource_locks: [tokio::sync::RwLock<()>; RESOURCE_LOCK_COUNT],
     fatal_error_handler: FatalErrorHandler,
     is_closing: AtomicBool,
@@ -159,7 +160,7 @@ impl FatalErrorHandler {
 type Metrics = RaftMetrics<u64, EmptyNode>;
 type OpenraftState = RaftState<u64, EmptyNode, TokioInstant>;
 
-/// Ends the process after a task has failed that the group cannot work without.
+/// Ends the process after the failure of a task that is essential to the group.
 fn exit_after_task_failure(name: &'static str, reason: &str) {
     tracing::error!(
         task = name,
@@ -321,8 +322,9 @@ impl Group {
             .write_if_due(&self.0.state_view.borrow());
     }
 
-    /// Returns the hook that runs before a raised format level (the version of the cluster's data
-    /// formats) is stored. Set its callback before any peer can reach this node.
+    /// Returns the hook that runs before a higher format level is stored. The format level is the
+    /// version of the cluster's data formats. Set the hook's callback before any peer can reach
+    /// this node.
     pub fn format_level_hook(&self) -> &FormatLevelHook {
         &self.0.log.format_level_hook
     }
@@ -330,8 +332,9 @@ impl Group {
     /// Subscribes to changes of the control state. The log position of the state never decreases
     /// while the process runs.
     pub fn watch(&self) -> watch::Receiver<StateView> {
-        // A clone inherits the seen version of the group's receiver, which is the initial state.
-        // Mark the current state as seen, so that the subscriber wakes only for later changes.
+        // The group's own receiver has seen only the initial state, so its clone would report a
+        // change at once. Mark the current state as seen, so that the subscriber wakes only for
+        // later changes.
         let mut receiver = self.0.state_view.clone();
         receiver.mark_unchanged();
         receiver
@@ -352,7 +355,7 @@ impl Group {
     }
 
     /// If this node is the leader, returns its ballot and how long ago a majority last confirmed
-    /// it.
+    /// its leadership.
     pub fn leadership(&self) -> Option<(Ballot, Duration)> {
         let ballot = self.0.leader_ballot()?;
         let now = time::mono();

@@ -75,7 +75,7 @@ struct PeerState {
     /// The round-trip time of the last heartbeat that got a response.
     round_trip: Mutex<Option<Duration>>,
     /// The ballot (term and leader) under which the peer last accepted this node's log summary.
-    /// Accepting it means that the two logs have not diverged.
+    /// Accepting the summary means that the two logs have not diverged.
     log_verified_ballot: tokio::sync::Mutex<Option<Ballot>>,
 }
 
@@ -103,8 +103,8 @@ impl RaftClient {
     /// Sends a request and waits for its response. A large request is sent in fragments, and the
     /// timeout starts after the last fragment.
     ///
-    /// An invalid response is treated as no response. So is a response from an older generation,
-    /// except for responses to log or snapshot replication.
+    /// An invalid response is treated as no response. So is a response from a peer with an older
+    /// generation, unless the request replicates entries or a snapshot.
     pub async fn send(
         &self,
         to: NodeId,
@@ -118,8 +118,8 @@ impl RaftClient {
     /// Requests a peer's status. The request carries the generation `u64::MAX`, so that no peer
     /// rejects it as outdated.
     ///
-    /// This node needs that after it has lost log entries. Its generation may then be outdated, but
-    /// it must learn its peers' terms before it can accept entries again.
+    /// A node that has lost log entries depends on this. Its own generation may be outdated, but it
+    /// must learn its peers' terms before it can accept entries again.
     pub async fn request_status(
         &self,
         to: NodeId,
@@ -161,8 +161,8 @@ impl RaftClient {
         mut body: Vec<u8>,
         mut timeout: Duration,
     ) -> Result<Response, TransportError> {
-        // A peer below level 4 cannot reassemble fragments. Send it the whole request, with a
-        // longer timeout.
+        // A peer that does not support format level 4 cannot reassemble fragments. Send it the
+        // whole request, with a longer timeout.
         if body.len() > fragments::FRAGMENT_BYTES {
             if self.supports_format_level_4(to) {
                 body = self

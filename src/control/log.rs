@@ -3,10 +3,10 @@
 //! purge removes the old entries that a snapshot covers. All unpurged entries are also cached in
 //! memory.
 //!
-//! Only one write is in progress at a time, and it waits until its records are durable. Commit
-//! index updates are not awaited, because a node can learn that index again from the leader. On a
-//! full disk, the journal refuses a record before writing any of it, and the log retries until
-//! there is space. A failed sync is never retried and ends the process.
+//! Only one write is in progress at a time, and it waits until its records are durable. Only commit
+//! index updates do not wait for the disk, because a node can learn that index again from the
+//! leader. On a full disk, the journal refuses a record before writing any of it, and the log
+//! retries until there is space. A failed sync is never retried and ends the process.
 
 use std::fmt::Debug;
 use std::io;
@@ -59,8 +59,8 @@ pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
     later_segment_bytes: FIRST_SEGMENT_BYTES,
 };
 
-/// Records in the cache where each journal group begins. A journal group is one group commit: the
-/// records that are written with one sync.
+/// Tells the cache the position at which each journal group begins. A journal group is one group
+/// commit: the records that are written with one sync.
 struct JournalGroupTracker(Arc<Mutex<LogCache>>);
 
 impl writer::CommitListener for JournalGroupTracker {
@@ -84,8 +84,8 @@ pub struct Log {
     journal: Arc<Journal<FsDisk>>,
     cache: Arc<Mutex<LogCache>>,
     match_indexes: Arc<MatchIndexes>,
-    /// When the current write began, in milliseconds of [`Uptime`] plus one. The value 0 means that
-    /// no write is in progress.
+    /// When the current write began, in milliseconds of [`Uptime`]. The stored value is one higher,
+    /// so that 0 can mean that no write is in progress.
     write_started_ms: Arc<AtomicU64>,
     pub(crate) format_level_hook: FormatLevelHook,
 }
@@ -97,7 +97,7 @@ fn write_error(error: impl std::error::Error + 'static) -> RaftStorageError {
 }
 
 impl Log {
-    /// Opens the journal in `dir`. A record that does not decode is corruption.
+    /// Opens the journal in `dir`. A record that does not decode is reported as corruption.
     pub fn open(
         dir: &Path,
         identity: Option<JournalIdentity>,
@@ -158,9 +158,9 @@ impl Log {
         self.cache.lock().ballot
     }
 
-    /// If this node was the leader, forces it to win a new election before it leads again. Its
-    /// journal may have been rolled back. Leading in the old term could then reuse the indexes of
-    /// lost entries.
+    /// If this node was the leader, forces it to win a new election before it leads again. The
+    /// reason is that its journal may have been rolled back. If the node resumed leading in the old
+    /// term, it could reuse the term and indexes of lost entries for different entries.
     pub fn resign_leadership(&self) {
         let mut cache = self.cache.lock();
         if let Some(ballot) = &mut cache.ballot
@@ -258,8 +258,8 @@ impl Log {
     async fn write_all(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, RaftStorageError> {
         let mut sequences = Vec::with_capacity(records.len());
 
-        // After a refusal, resume at the first refused record, because the journal also refuses all
-        // records after it.
+        // On a full disk, the journal refuses a record and all records after it. The durable
+        // records are therefore a prefix, and each attempt resumes right after them.
         while sequences.len() < records.len() {
             // Submit as many records as the journal accepts.
             let mut submitted = Vec::new();
@@ -460,8 +460,8 @@ impl RaftLogStorage<RaftTypes> for Log {
         };
 
         // The purge checkpoint record repeats the vote and the commit index, so a replay no longer
-        // needs their older records. Once it is durable, advance the journal's replay start, so
-        // that older segments can be removed.
+        // needs the older records of either. Once the checkpoint record is durable, advance the
+        // journal's replay start, so that older segments can be removed.
         let sequences = self
             .write(vec![RaftRecord::PurgeCheckpoint(purge_checkpoint).encode()])
             .await?;

@@ -1,6 +1,6 @@
-//! The Raft state machine applies committed entries to the control state (`proto::control::State`,
-//! the cluster's metadata) and creates snapshots. Readers get an immutable state with its log
-//! position, and are notified of each new state.
+//! Implements the Raft state machine. It applies committed entries to the control state
+//! (`proto::control::State`, the cluster's metadata) and creates snapshots. Readers get an
+//! immutable state with its log position, and are notified of each new state.
 
 #![expect(clippy::result_large_err, reason = "the errors are openraft's")]
 
@@ -64,8 +64,8 @@ pub struct StateMachine {
     snapshot_writer: Arc<SnapshotWriter>,
     match_indexes: Arc<MatchIndexes>,
     format_level_hook: FormatLevelHook,
-    /// False while old entries are replayed at startup. Replayed entries must not write their audit
-    /// entries to the `tracing` log a second time.
+    /// False while old entries are replayed at startup. A replayed command must not write its audit
+    /// entry to the `tracing` log a second time.
     is_replay_finished: Arc<AtomicBool>,
     must_restart: watch::Sender<bool>,
 }
@@ -108,9 +108,9 @@ impl StateMachine {
         Arc::clone(&self.is_replay_finished)
     }
 
-    /// Returns a flag that becomes true when the node must restart. That happens after it has
-    /// stored a leader's snapshot from a diverged log. The state machine then applies no more
-    /// entries.
+    /// Returns a flag that becomes true when the node must restart. That happens after the node has
+    /// stored a snapshot from a leader whose log has diverged from the node's own. The state
+    /// machine then applies no more entries.
     pub fn watch_must_restart(&self) -> watch::Receiver<bool> {
         self.must_restart.subscribe()
     }
@@ -164,8 +164,8 @@ impl StateMachine {
     }
 }
 
-/// Writes an audit entry to the `tracing` log, which may retain it longer than the control state
-/// does. All strings are quoted, so that the entry fits on one line.
+/// Writes an audit entry to the `tracing` log, which may retain the entry longer than the control
+/// state does. All strings are quoted, so that the entry fits on one line.
 fn log_audit_entry(entry: &audit::AuditEntry) {
     let audit::AuditEntry {
         seq,
@@ -338,8 +338,8 @@ impl StateMachine {
         .await
         .map_err(write_error)?;
         if first_bucket_to_drop.is_some() {
-            // Do not publish the new state. Its bucket ids mean different buckets, so the local
-            // data would appear in the wrong buckets.
+            // Do not publish the new state. It uses some of the local data's bucket ids for
+            // different buckets, so that data would appear in the wrong buckets.
             self.must_restart.send_replace(true);
             return std::future::pending().await;
         }
@@ -377,7 +377,7 @@ pub struct SnapshotBuilder {
 
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
     /// If the write fails, logs the error and returns the previous snapshot. The only consequence
-    /// is that the Raft log stays longer.
+    /// is that the old entries of the Raft log are not purged yet.
     async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, RaftStorageError> {
         let last_applied = self.last_applied;
         let membership = self.membership.clone();

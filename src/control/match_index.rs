@@ -46,7 +46,7 @@ struct SnapshotProgress {
     has_install_failed: bool,
 }
 
-/// An entry is about to be committed although no majority is known to have it.
+/// The error for an entry that is about to be committed although no majority is known to have it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "entry {index} counts as committed, but of voters {voters:?} only these have it: {local_last_index:?} {match_indexes:?}"
@@ -72,8 +72,8 @@ impl MatchIndexes {
         self.local_id == node
     }
 
-    /// Records a response from `node` to a request that was sent at `sent_at` under this ballot.
-    /// The response shows that `node` has all entries up to `last_index`.
+    /// Records a response from `node`. The request was sent at `sent_at` under `ballot`. The
+    /// response shows that `node` has all entries up to `last_index`.
     pub fn record_response(
         &self,
         ballot: Ballot,
@@ -167,15 +167,16 @@ impl MatchIndexes {
             }
         };
 
-        // With the times sorted newest first, the entry at `voters.len() / 2` completes a majority.
+        // With the times sorted newest first, the times up to and including index `voters.len() /
+        // 2` come from a majority. The time at that index is the oldest of them.
         let majority_acked_at = |voters: &BTreeSet<u64>| {
             let mut times: Vec<_> = voters.iter().filter_map(|node| acked_at(*node)).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
             times.get(voters.len() / 2).copied()
         };
 
-        // During a membership change there are two voter sets, and both must confirm. `None` sorts
-        // first, so the result is `None` if any set lacks a majority.
+        // During a membership change there are two voter sets, and both must confirm. `None` is
+        // less than any time, so the result is `None` if any set lacks a majority.
         members.voters.iter().map(majority_acked_at).min()?
     }
 
@@ -199,7 +200,7 @@ impl MatchIndexes {
     }
 
     /// Waits until the incoming snapshot, if any, is on disk and covers `last_purged_index`. Fails
-    /// if it could not be written.
+    /// if the snapshot could not be installed.
     pub async fn wait_for_snapshot(&self, last_purged_index: u64) -> io::Result<()> {
         let mut progress_receiver = self.snapshot_progress.subscribe();
         let may_purge = |progress: &SnapshotProgress| {

@@ -16,7 +16,8 @@ use ringfort_proto::refusal::Refused;
 /// framing.
 pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The version of the wire format. Adding a variant does not change it.
+/// The version of the wire format. Adding a request or response variant does not change the
+/// version.
 const WIRE_VERSION: u8 = 2;
 /// The tag that is included in a request's checksum. Responses use a different tag, so a request
 /// never decodes as a response, or the reverse. Both tags are part of the wire format.
@@ -69,8 +70,8 @@ pub enum Request {
         /// The sender's last entry.
         last_entry: Option<EntryId>,
     },
-    /// Requests the commit index for a linearizable read. The leader first confirms with a majority
-    /// that it still leads.
+    /// Requests the read index for a linearizable read: the commit index plus one. The leader first
+    /// confirms with a majority that it still leads.
     ReadIndex,
     /// Requests the leader's commit index and the age of its last contact with a majority.
     LeaderContact,

@@ -40,8 +40,8 @@ const INDEX_JUMP: u64 = 1 << 40;
 /// than this node.
 const TERM_JUMP: u64 = 1 << 20;
 
-/// The traces that lost log entries have left in the node's stored data, such as the buckets that
-/// those entries created.
+/// Evidence of lost log entries in the node's stored data. For example, the data may belong to a
+/// bucket that a lost entry created.
 #[derive(Default)]
 pub struct LossEvidence {
     pub buckets: StoredBuckets,
@@ -85,8 +85,8 @@ fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     }
 
     // Read the copy before the journal (the files of the Raft log). A running node keeps updating
-    // both. In the reverse order the copy could be ahead of the journal, and entries would seem to
-    // be lost.
+    // both. If the copy were read last, it could include entries that were appended after the
+    // journal was read, and those entries would seem to be lost.
     let disk = FsDisk::new(dir.to_owned());
     let copy_last_entry = match recovery::read_owner(&disk)? {
         Some((cluster, _)) => copy::read(dir, cluster).and_then(|copy| copy.last_entry),
@@ -148,14 +148,14 @@ impl ControlFiles {
 }
 
 /// Reads the state in `dir` without changing anything. A snapshot or record that does not decode is
-/// corruption.
+/// reported as corruption.
 pub fn read_state(dir: &Path) -> Result<(State, RecoveryReport), JournalError> {
     let files = read_files(dir)?;
     Ok((files.state(), files.recovery_report))
 }
 
-/// The log position and state of a node that survived the loss of the majority. They are compared
-/// with those of other survivors.
+/// The log position and state of a node that survived the loss of the majority. A recovery compares
+/// them with those of the other survivors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SurvivorState {
     pub last_entry: Option<EntryId>,
@@ -288,8 +288,9 @@ pub fn recover(
     let mut state = files.state();
     let random_id = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
 
-    // Begin a new branch of the log's history (a run of entries, identified by a random id). A node
-    // that has more entries can then detect that its log has diverged.
+    // Begin a new branch of the log's history (a run of entries, identified by a random id).
+    // Another node may have different entries from this index on. The id lets that node detect that
+    // its log has diverged.
     state.add_to_history(index_after(files.last_entry()), Some(random_id));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {
@@ -383,16 +384,16 @@ fn replace_error() -> impl FnOnce(std::io::Error) -> JournalError {
 
 /// Completes an interrupted replacement of `dir`, and returns whether it did so. A replacement has
 /// two renames: it moves the old directory away, and then renames the staging directory to `dir`.
-/// If it stopped before the first rename, this function removes the staging directory, which could
-/// otherwise replace a newer state later.
+/// If the replacement stopped before the first rename, this function abandons it and removes the
+/// staging directory. A leftover staging directory could later replace a newer state.
 pub fn finish_interrupted_replace(dir: &Path) -> Result<bool, JournalError> {
     let staging_dir = staging_dir(dir);
     if !staging_dir.try_exists().map_err(replace_error())? {
         return Ok(false);
     }
 
-    // An empty `dir` also counts as moved: taking the data directory's lock recreates a missing
-    // `dir`.
+    // An empty `dir` also counts as moved: the code that locks the data directory creates `dir` if
+    // it is missing.
     let is_old_dir_moved =
         !dir.exists() || fs::read_dir(dir).map_err(replace_error())?.next().is_none();
     let is_between_renames = is_old_dir_moved

@@ -3,7 +3,8 @@
 //!
 //! A separate thread writes the file, so a slow disk blocks no async thread. Only one write runs at
 //! a time. A snapshot is not written if a newer one, received from the leader, is already stored.
-//! The log is purged up to the newer snapshot, so the entries between the two would be lost.
+//! The log has been purged up to the newer snapshot. If the older snapshot replaced it, the entries
+//! between the two would be lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,8 +22,8 @@ use ringfort_store::data_dir;
 use ringfort_store::journal::JournalError;
 
 pub const FILE_NAME: &str = "snapshot";
-/// The version of the format on disk and on the wire. Versions before 6 predate Raft, and supported
-/// only a single node.
+/// The version of the format on disk and on the wire. Versions before 6 predate the use of Raft,
+/// and supported only a single node.
 pub const VERSION: u8 = 6;
 const CHECKSUM_TAG: &[u8] = b"control snapshot";
 

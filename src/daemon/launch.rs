@@ -6,7 +6,7 @@
 //! A new release starts on probation: it must pass a series of health checks. The launcher runs
 //! these checks, so that a release never validates itself. If the new release's supervisor keeps
 //! crashing, the launcher starts the previous release. Once a rollback is no longer possible, the
-//! new release becomes the launcher ([`takeover`]).
+//! launcher replaces itself with the new release's program through `exec` ([`takeover`]).
 
 use std::ffi::OsString;
 use std::io;
@@ -50,7 +50,7 @@ use takeover::LauncherState;
 /// supervisor.
 pub const LAUNCHER_PID_ENV: &str = "RINGFORT_LAUNCHED_BY";
 /// How often the launcher checks whether a newer release should take over as the launcher. A
-/// release does so once it can no longer be rolled back.
+/// release takes over once it can no longer be rolled back.
 const TAKEOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times the launcher tries to write [`Slots`], the file that records which release runs.
 /// An upgrade installs each release in its own directory, called a slot.
@@ -70,9 +70,9 @@ struct Launcher {
     control_socket: PathBuf,
     log_filter: String,
     arguments: Vec<OsString>,
-    /// The environment variable value that identifies the handover socket pair. A worker process
-    /// uses this pair to pass its listening sockets to the next worker. Every child process
-    /// inherits the value.
+    /// A worker process passes its listening sockets to the next worker over a socket pair. This
+    /// value identifies that pair. Every child process receives it in the environment variable
+    /// `SOCKET_PAIR_ENV`.
     handover_env_value: Option<String>,
     signals: Signals,
     /// A release whose program cannot be executed.
@@ -83,12 +83,12 @@ struct Launcher {
     crash_history: EarlyExitCounter,
 }
 
-/// Refuses another user's data directory with [`Exit::Denied`]. Call it before [`run`], which
-/// executes programs from that directory.
+/// Fails with [`Exit::Denied`] if another user owns the data directory. Call this function before
+/// [`run`], which executes programs from that directory.
 pub fn check_data_dir_owner(data_dir: &Path) -> Result<(), Failure> {
     // Create the directory now, so that no other user can create it after the check. Only a wrong
-    // owner is an error here. The worker process runs into any other problem, and writes a crash
-    // report.
+    // owner is an error here. Any other problem is left to the worker process, which will hit it
+    // too and write a crash report.
     let check_result = if data_dir::create_private_dir(data_dir).is_ok() {
         data_dir::verify_and_restrict(data_dir)
     } else {
@@ -261,7 +261,8 @@ impl Launcher {
     }
 
     /// Chooses the release to start. A release on probation (a `Trial`) has a limited number of
-    /// starts. It is therefore chosen only if this start can be recorded on disk.
+    /// starts. Each start must be counted on disk, so if that write fails, the previous release is
+    /// chosen.
     fn choose_release(&self) -> ProgramChoice {
         let mut slots = Slots::read(&self.data_dir);
         let stored_slots = slots.clone();
@@ -322,8 +323,9 @@ impl Launcher {
             .args(&self.arguments)
             .envs(self.handover_env_vars())
             .env(LAUNCHER_RELEASE_VAR, release::own());
-        // Remove `WATCHDOG_PID`, so that the new supervisor sends keep-alives to systemd's
-        // watchdog. During the probation this process sends them too.
+        // The new supervisor must send keep-alives to systemd's watchdog, but it would not if
+        // `WATCHDOG_PID` named another process. So remove that variable. During the probation, the
+        // launcher sends keep-alives too.
         command
             .env(LAUNCHER_PID_ENV, std::process::id().to_string())
             .env_remove("WATCHDOG_PID");

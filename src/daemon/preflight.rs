@@ -23,9 +23,9 @@ pub(super) fn run(config: &Config) -> Result<u8, Failure> {
     let (control_state, _) = recover::read_state(&config.data_dir().join("control"))
         .map_err(|error| to_read_failure("the settings", &error))?;
 
-    // This variable holds the release of the launcher, the node's first process. It is set only if
-    // the node runs a release that an upgrade has installed, rather than the launcher's own
-    // program.
+    // The launcher is the node's first process. It stores its own release in this variable when it
+    // starts a release that an upgrade has installed. The variable is unset if the launcher runs
+    // its own program.
     let launcher_release = std::env::var(LAUNCHER_RELEASE_VAR).ok();
     match preflight::check(&control_state, launcher_release.as_deref()) {
         Ok(()) => Ok(Exit::Ok.code()),

@@ -140,8 +140,8 @@ impl Reloader {
                         self.publish_error(format!("the server certificate is not renewed: {reason}"));
                     }
 
-                    // The check succeeds again. Clear the published error, even if the served
-                    // certificate did not change.
+                    // The previous check failed and this one succeeded. Clear the published error
+                    // here, because `renew_certificate` clears it only if the certificate changed.
                     if last_error.is_some() && error.is_none() {
                         self.publish();
                     }
@@ -227,8 +227,8 @@ impl Reloader {
         })
     }
 
-    /// Renews the certificate if necessary, provided that the node issued it. A customer
-    /// certificate, which the operator supplies, is read again only on request.
+    /// If the node issued the served certificate, renews it when necessary. Does nothing for a
+    /// customer certificate (one that the operator supplies), which is read again only on a reload.
     fn renew_certificate(&mut self) -> Result<(), ApplyError> {
         if self
             .certificate_view
@@ -244,8 +244,8 @@ impl Reloader {
         Ok(())
     }
 
-    /// Returns the validated certificate for `config`, or `None` if no listener uses HTTPS.
-    /// Configured certificate files are validated in either case.
+    /// Returns the validated certificate for `config`, or `None` if no listener uses HTTPS. The
+    /// operator's certificate files are validated even if no listener uses HTTPS.
     fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, ApplyError> {
         let cluster_names = config
             .with_cluster_settings(&self.node.control.state().sections.settings)
@@ -306,7 +306,8 @@ impl Reloader {
         let (Some(tls), Some(server_cert)) = (&self.tls, server_cert) else {
             return Ok(false);
         };
-        // Compare the whole chain, because a missing intermediate certificate may have been added.
+        // Compare the whole chain, not just the leaf certificate. The only change may be that the
+        // operator has added a missing intermediate certificate.
         if self.served_chain == server_cert.certified_key.cert {
             return Ok(false);
         }

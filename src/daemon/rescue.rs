@@ -48,11 +48,12 @@ pub(super) fn run(config: &Config, logs: &Logs, handover_text: &str) -> Result<u
     result.map(Exit::code)
 }
 
-/// Builds a single-threaded runtime, which is enough for a few browsers. Also starts one blocking
-/// thread for disk access now, so that the console keeps working if the system later allows no more
-/// threads.
+/// Builds a single-threaded runtime, which is enough for a few browsers. Also starts one thread of
+/// tokio's blocking pool in advance. The console can then access the disk even if the system later
+/// refuses to create threads.
 fn build_runtime() -> io::Result<Runtime> {
-    // Check that a thread can be spawned at all, because the runtime would panic otherwise.
+    // Spawn a test thread first, to get an error if that is impossible. Tokio would panic if it
+    // could not spawn its blocking thread.
     thread::Builder::new()
         .spawn(|| ())?
         .join()

@@ -145,9 +145,9 @@ impl ActivityCollector {
             .collect();
         partitions_by_node.entry(local_node).or_default();
 
-        // Choose one owner (replica node) of each partition to report its size. Prefer this node,
-        // if it is among the first `min_replica_count` owners: only those hold a replica of every
-        // bucket. If it is not, choose the first live owner.
+        // Choose one owner (replica node) of each partition to report its size. A bucket with `n`
+        // replicas is stored on the first `n` owners, so only the first `min_replica_count` owners
+        // store every bucket. Choose this node if it is one of those, or else the first live owner.
         let min_replica_count = self
             .control
             .state()
@@ -205,8 +205,8 @@ impl ActivityCollector {
             );
         }
 
-        // A file bucket stores its contents in a separate chunk bucket. Report the bytes of the
-        // chunk bucket as the size of the file bucket.
+        // A file bucket stores its contents in a separate chunk bucket. Report the chunk bucket's
+        // byte count as that of the file bucket.
         let state = self.control.state();
         for (_, bucket) in state.user_buckets() {
             if let Some(chunk_bucket_size) = state

@@ -69,7 +69,7 @@ const CLOCK_SKEW_GRACE: Duration = Duration::from_secs(15);
 /// A disk sync that is still running after this time raises an alarm.
 const HUNG_SYNC_THRESHOLD: Duration = Duration::from_secs(3);
 /// An incoming handoff (a transfer of partitions to this node) raises an alarm if it makes no
-/// progress for this long. Transferring an empty partition takes a hundredth of this time.
+/// progress for this long. For scale, the transfer of an empty partition takes about 0.6 s.
 const HANDOFF_STALL_THRESHOLD: Duration = Duration::from_secs(60);
 /// The maximum number of alarms in one response to another node. It is enough for alarms of every
 /// kind about many machines.
@@ -78,7 +78,7 @@ const RESPONSE_ALARMS_MAX: usize = 256;
 /// day to act.
 const DISK_FORECAST_HORIZON: Duration = Duration::from_secs(24 * 3600);
 
-/// How many reads had found corrupt data in the store, as of the last check.
+/// The number of reads that have found corrupt data in the store. Each check updates it.
 #[derive(Debug, Default)]
 struct DamagedReads {
     damaged_read_count: u64,
@@ -193,15 +193,16 @@ impl Alarms {
         self.merge_shared_alarms(self.unmerged_alarms())
     }
 
-    /// Like [`Self::list`], but also requests each alarm's details from its peer, because gossip
-    /// carries only alarm codes. The details keep alarms with different causes from being merged.
+    /// Like [`Self::list`], but also requests the details of each gossiped alarm from the peer that
+    /// raised it. Gossip carries only alarm codes. Without the details, alarms with the same code
+    /// but different causes would be merged.
     pub async fn list_with_causes(&self) -> Vec<Alarm> {
         self.merge_shared_alarms(self.fetch_alarm_details(self.unmerged_alarms()).await)
     }
 
-    /// Lists the alarms for the health verdict, the summary of the cluster's health. Requests
-    /// details from the peers only if needed: for some alarms, the code does not identify the
-    /// affected resource or the cause.
+    /// Lists the alarms for the verdict (the summary of the cluster's health). Requests details
+    /// from the peers only if some alarm's code is too general to identify the affected resource or
+    /// the cause.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
         if alarms
@@ -237,7 +238,8 @@ impl Alarms {
         let mut alarm_board = self.alarm_board.lock();
         alarm_board.update(findings, now);
         let raised_alarms = alarm_board.alarms();
-        // Publish under the lock, so that an older result never replaces a newer one.
+        // Publish while `alarm_board` is locked, so that a concurrent call cannot overwrite these
+        // alarms with older ones.
         self.cluster.publish_alarms(&raised_alarms);
         raised_alarms
     }
@@ -790,8 +792,9 @@ impl Alarms {
 
 impl AllAlarms {
     /// Removes false `member_vanished` alarms, and the `member_down` alarms that follow from them.
-    /// Such an alarm reports that a node suddenly stopped responding. It is false if that node has
-    /// responded to this query: the reporter has only lost its own link to the node.
+    /// `member_vanished` means that a node suddenly stopped responding. The alarm is false if that
+    /// node has just responded to the request for alarms. The reporting node has then only lost its
+    /// own link to that node.
     fn remove_false_vanished_alarms(&mut self) {
         let errors_by_node = &self.errors_by_node;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {

@@ -2,9 +2,9 @@
 //! the node. There are three logs: the main log, the timeline (cluster events) and the figures
 //! (periodic samples of metrics).
 //!
-//! Each node sends its new log lines to two other nodes, its *holders*. They are the next two nodes
-//! in id order that own partitions; nodes in other zones are preferred. After an interruption,
-//! sending resumes after the last line that the holder has.
+//! Each node sends its new log lines to two other nodes, its *holders*. Among the nodes that own
+//! partitions, the holders are the two that follow the sender in id order. Nodes in other zones are
+//! preferred. After an interruption, sending resumes after the last line that the holder has.
 //!
 //! A holder stores each log under `blackbox/peers/NODE/LOG`. The directory `NODE`, with everything
 //! stored about that node, is called the node's *box*.
@@ -78,8 +78,8 @@ pub const TIMELINE_DIR: &str = "timeline";
 /// The directory of other nodes' logs, under `blackbox`.
 pub(super) const PEERS_DIR: &str = "peers";
 
-/// The names of the replicated logs. Each log is a directory under `blackbox`. The lines of all
-/// three logs begin with the same header fields.
+/// The names of the replicated logs. Each log is a directory under `blackbox`. All three logs use
+/// the same line header format.
 pub(super) const REPLICATED_LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
 
 // The logs, indexes and crash reports of one node must fit into its box.
@@ -224,8 +224,9 @@ impl BlackBox {
         Some(is_at_end)
     }
 
-    /// Sends a request to a holder, and returns the timestamp of the last line in the holder's
-    /// copy. Returns `None` if the request failed, and `Some(None)` if the copy is empty.
+    /// Sends a `LogEnd` or `StoreLines` request to a holder, and returns the timestamp of the last
+    /// line in the holder's copy. Returns `None` if the request failed, and `Some(None)` if the
+    /// copy is empty.
     async fn request_last_timestamp(
         &self,
         holder: NodeId,
@@ -259,8 +260,8 @@ impl BlackBox {
             .join(log_name)
     }
 
-    /// Handles a request from `sender` that asks where this node's copy of one of its logs ends.
-    /// Responds with the timestamp of the copy's last line.
+    /// Tells `sender` where this node's copy of the sender's log `log_name` ends. The response is
+    /// the timestamp of the copy's last line.
     pub async fn handle_log_end(&self, sender: NodeId, log_name: String) -> DiagnosisResponse {
         self.with_copy(sender, log_name, |copy| {
             DiagnosisResponse::LogEnd(copy.last_timestamp)
@@ -392,9 +393,9 @@ fn is_new_timestamp(timestamp: u64, last_timestamp: u64) -> bool {
     timestamp > last_timestamp || Stamp(last_timestamp - timestamp).ms() >= PEER_CLOCK_AHEAD_MS_MAX
 }
 
-/// Returns the byte position in the local log at which to resume sending. `last_timestamp` is that
-/// of the holder's last line. From there on, the sender tracks positions instead of timestamps,
-/// because a wrong clock can put timestamps out of order.
+/// Returns the byte position in the local log at which to resume sending. `last_timestamp` is the
+/// timestamp of the holder's last line. After this lookup, the sender tracks its progress by byte
+/// position and not by timestamp, because a wrong clock can put timestamps out of order.
 fn resume_position(reader: &Reader, last_timestamp: Option<u64>) -> io::Result<u64> {
     let Some(last_timestamp) = last_timestamp else {
         return Ok(0);
@@ -494,8 +495,9 @@ fn evict_oldest_box(peers_dir: &Path, protected_node: NodeId) -> Option<NodeId> 
     Some(oldest_box_node)
 }
 
-/// Returns the nodes that store copies of the logs of `local_node`. They are the next two nodes in
-/// id order that own partitions; nodes in other zones are preferred.
+/// Returns the nodes that store copies of the logs of `local_node`. Among the nodes that own
+/// partitions, these are the two that follow `local_node` in id order. Nodes in other zones are
+/// preferred.
 pub(super) fn holders(local_node: NodeId, state: &State) -> Vec<NodeId> {
     let owns_partitions = |node: &NodeId| state.layout.contains_node(*node);
     let members = state
@@ -521,8 +523,8 @@ fn choose_holders(
     candidates: &[(NodeId, &str)],
 ) -> Vec<NodeId> {
     let mut candidates = candidates.to_vec();
-    // Nodes in other zones come first. Within each of the two groups, sort by id, starting after
-    // `local_node` and wrapping around.
+    // Put nodes in other zones before nodes in the local zone. Within each of these two groups,
+    // sort by id, starting after `local_node` and wrapping around.
     sort::by_key(&mut candidates, |(node, zone)| {
         (*zone == local_zone, *node < local_node, *node)
     });

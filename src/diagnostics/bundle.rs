@@ -69,7 +69,8 @@ mod names;
 mod report;
 pub mod sealed;
 
-/// The name of the only document that is stored outside `data/` in the ZIP file.
+/// The name of the summary document. In the ZIP file, all other documents are in `data/`, but the
+/// summary is at the top level.
 pub(crate) const SUMMARY_DOCUMENT: &str = "summary";
 /// The timeout for collecting one part. A hung machine must not delay the data of the others.
 const PART_TIMEOUT: Duration = Duration::from_secs(20);
@@ -79,7 +80,8 @@ const BUNDLE_SPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 /// each line three times (as JSON, as plain text and in the HTML report), and is built in memory.
 const BUNDLE_LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 const BUNDLE_BYTES_MAX: usize = 100 * 1024 * 1024;
-/// The size limit of a small bundle. Most mail servers accept this size after base64 encoding.
+/// The size limit of a small bundle. Most mail servers accept an attachment of this size, even with
+/// the overhead of base64.
 const SMALL_BUNDLE_BYTES_MAX: usize = 6 * 1024 * 1024;
 /// The number of bundles that stay in memory.
 const RECENT_BUNDLES_MAX: usize = 2;
@@ -240,8 +242,8 @@ pub struct Bundles {
     summaries: Arc<SummaryCollector>,
     recent_bundles: Mutex<VecDeque<Arc<Bundle>>>,
     creation_lock: tokio::sync::Mutex<()>,
-    /// Locks the local file of bundle operations (steps) that could not yet be written to the audit
-    /// log. See [`history`].
+    /// Guards the local file of unaudited steps. A step is an operation on a bundle, such as a
+    /// download. It stays in that file until it can be written to the audit log. See [`history`].
     history_lock: Mutex<()>,
     /// Whether the local file of unaudited steps may be non-empty. True until that file has been
     /// read.
@@ -500,8 +502,8 @@ impl Bundles {
         let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
 
         let machines = self.control.node_names().into_iter().map(|(node, name)| {
-            // The ranges go from fine to coarse resolution. Use coarser samples only for the time
-            // that the finer samples do not cover.
+            // `histories` is ordered from fine to coarse resolution. Use coarser samples only for
+            // the time that the finer samples do not cover.
             let mut samples: Vec<&Sample> = Vec::new();
             for machine in histories
                 .iter()

@@ -260,8 +260,8 @@ impl Contacts {
         contacts
     }
 
-    /// Returns the servers that are subject to the allow list `may_call`. Each has an endpoint, or
-    /// `None` if the list blocks the server.
+    /// Returns the servers that are subject to the allow list `may_call`. Each contact is paired
+    /// with the `Endpoint` for connecting to it, or with `None` if the list blocks the server.
     fn restricted_contacts(&self, settings: &Settings) -> Vec<(Contact, Option<Endpoint>)> {
         let state = self.control.state();
         let sections = &state.sections;
@@ -407,8 +407,8 @@ impl Contacts {
             return Ok(server_label);
         }
 
-        // Without a TLS handshake, connecting has only proved that the proxy is reachable. Send a
-        // request to test the server behind the proxy.
+        // This is plain HTTP through a proxy, so connecting has only proved that the proxy is
+        // reachable. Send a request to test the server behind the proxy.
         match endpoint.head_status(stream).await {
             Ok(status @ (403 | 502..=504)) => Err(ProbeError::Refused {
                 server: server_label,

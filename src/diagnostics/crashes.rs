@@ -118,8 +118,8 @@ pub struct CrashReports {
     stopping: ShutdownSignal,
     peer_exits: Arc<PeerExits>,
     timeline: Arc<Timeline>,
-    /// The repeat count of each reported app failure that can still recur. The app is the
-    /// customer's deployed code.
+    /// Counts how often each reported failure of the app (the customer's deployed code) has
+    /// recurred. An entry is removed when its count is final.
     tracked_repeats: Mutex<BTreeMap<CrashId, TrackedRepeats>>,
 }
 
@@ -170,8 +170,8 @@ impl CrashReports {
         }
     }
 
-    /// Writes the crash sender's peer list to disk if it differs from `saved_list`, the last list
-    /// written.
+    /// Writes the peer list to disk for the crash sender process. Skips the write if the list
+    /// equals `saved_list`, the last list written.
     async fn save_peer_list(&self, saved_list: &mut Option<PeerList>) {
         let list = self.peer_list();
         if saved_list.as_ref() == Some(&list) {
@@ -220,7 +220,7 @@ impl CrashReports {
     }
 
     /// Reports a failure of the app (the customer's deployed code). `log` is the app's own log,
-    /// without any text that came from devices.
+    /// without any text that came from client devices.
     pub async fn report_app_failure(
         &self,
         app_version: String,
@@ -333,8 +333,9 @@ impl CrashReports {
 
         let mut delivered_copies = 0;
         match read_task.await {
-            // Earlier releases created reports without a node id if the identity file was missing.
-            // No peer accepts such a report, so treat it as delivered.
+            // Earlier releases created reports without a valid node id if the identity file was
+            // missing. A peer accepts only reports about their sender, so stop retrying and treat
+            // this report as delivered.
             Ok(Some(report)) if report.node != self.cluster.identity.node => {
                 delivered_copies = copies_needed
             }
@@ -353,7 +354,8 @@ impl CrashReports {
                     }
                 }
             }
-            // A missing or damaged report can never be delivered.
+            // A missing or damaged report can never be delivered. Treat it as delivered, to stop
+            // the retries.
             Ok(None) => delivered_copies = copies_needed,
             Err(error) => {
                 tracing::warn!(%error, id = id.as_str(), "a crash report cannot be read and is not sent on");
@@ -412,7 +414,7 @@ impl CrashReports {
             }
         };
 
-        // Reports are stored one at a time, because each one may evict others to make room.
+        // Store one report at a time, because storing a report may delete others to make room.
         static STORE_LOCK: Mutex<()> = Mutex::new(());
         let crash_dir = self.crash_dir();
         let save_task = worker::run_blocking("keeping a crash report", move || {

@@ -138,8 +138,9 @@ impl DamageTally {
         self.unreadable_parts
             .extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
 
-        // A gap is a range of lost keys. If the cluster's configuration (`state`) is damaged, no
-        // buckets are known, and the gaps cannot be attributed to buckets.
+        // A gap is a range of lost keys, and `Loss::of_gaps` reports only gaps in known buckets. If
+        // the cluster's configuration (`state`) is damaged, no buckets are known, so report the
+        // gaps here.
         if state.buckets.is_empty() && !gaps.is_empty() {
             self.unreadable_parts
                 .push("keys of unknown buckets".to_owned());
@@ -235,7 +236,7 @@ impl Doctor {
         worker::run_blocking("examining the store", move || {
             let _permit = permit;
             // Wait until the index has applied the writes in the journal. If the index has failed,
-            // ignore the error and examine its current content.
+            // ignore the error and examine what the index already contains.
             let _wait_result = this.kv.wait_for_index_to_catch_up();
 
             let state = this.control.state();

@@ -50,7 +50,7 @@ pub struct IdleDetector {
 
 impl IdleDetector {
     /// Returns whether to release free memory to the operating system. True when the node becomes
-    /// idle, and periodically while it stays idle. The repetition is needed because an idle node
+    /// idle, and periodically while it stays idle. One release is not enough, because an idle node
     /// still allocates memory to serve its peers.
     fn should_release_memory(&mut self, requests_total: u64) -> bool {
         let is_busy = requests_total.saturating_sub(self.last_requests_total) > IDLE_REQUESTS_MAX;
@@ -140,7 +140,8 @@ impl DiskMonitor {
         }
     }
 
-    /// Marks this node as impaired while its disk is stalled or refuses writes.
+    /// Marks this node as impaired while its disk is stalled or refuses writes, so that work moves
+    /// to other nodes.
     fn publish_impairment(&self) {
         /// A journal write that takes longer than this counts as stalled.
         const STALL_THRESHOLD: Duration = Duration::from_millis(1500);
@@ -196,7 +197,8 @@ impl DiskMonitor {
                         "the index found no room; the process restarts"
                     );
                     // Exit at once, without the usual exit notice to the peers. The disk has free
-                    // space again, so the node would accept writes while sending the notice.
+                    // space again, so while sending the notice, the node would accept writes that
+                    // its failed index cannot apply.
                     exit::die(Exit::TryAgain);
                 }
                 exit_for_index_check(&index_dir, &failure.reason);

@@ -60,8 +60,8 @@ impl<T: StorableHistory> HistoryFile<T> {
         self.history.lock()
     }
 
-    /// Saves in a background task, so that the caller can keep recording measurements while the
-    /// disk hangs. Does nothing and returns false if the previous save is still running.
+    /// Saves the history in a background task, so that the caller can keep recording measurements
+    /// while the disk hangs. Does nothing and returns false if the previous save is still running.
     fn spawn_save(self: &Arc<Self>) -> bool {
         let Ok(guard) = Arc::clone(&self.save_lock).try_lock_owned() else {
             return false;

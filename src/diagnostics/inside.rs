@@ -119,7 +119,7 @@ pub struct TaskView {
     /// The state of a background worker (a task that runs in a loop). It is null for other tasks.
     #[serde(default)]
     pub state: Option<WorkerState>,
-    /// The last error that the task has handled. `last_error_at` is its time.
+    /// The task's last non-fatal error. `last_error_at` is when it occurred.
     #[serde(default)]
     pub last_error: Option<String>,
     #[serde(default)]
@@ -268,7 +268,7 @@ impl Introspection {
         self.cache_report(node, &result);
     }
 
-    /// Caches the result of fetching a report, for [`Self::cached_report`].
+    /// Stores a fetched report or the fetch's error, which [`Self::cached_report`] then returns.
     pub fn cache_report(&self, node: NodeId, result: &Result<Arc<Inside>, &'static str>) {
         let mut cache = self.cache.lock();
         let previous_report = cache.remove(&node).and_then(|cached| cached.report);
@@ -501,7 +501,8 @@ fn thread_views() -> Vec<ThreadView> {
         view.count += 1;
         view.cpu_ms += cpu_ms;
 
-        // Report the most active state among threads of one name.
+        // Threads with the same name share one state: running takes precedence, and a disk wait
+        // takes precedence over sleeping.
         if view.state.is_empty()
             || state == RUNNING
             || (state == DISK_WAIT && view.state == SLEEPING)

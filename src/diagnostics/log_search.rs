@@ -41,8 +41,8 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{LineFilter, PageQuery, ReadFrom, Reader};
 
 /// The time limit for searching one node's log for one page of results. The limit is short enough
-/// that a user notices no delay, even with the network round trip. The request for the next page
-/// continues the search.
+/// that a user notices no delay, even with the network round trip. If a search runs out of time,
+/// the request for the next page continues it.
 const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,8 +108,8 @@ pub struct SilentView {
     pub node: NodeId,
     pub name: String,
     pub reason: String,
-    /// The node that supplied the unresponsive node's lines. It read them from its copy of that
-    /// node's diagnostic files (the black box).
+    /// The node that supplied the lines instead, from its copy of the unresponsive node's
+    /// diagnostic files (the black box).
     #[serde(rename = "from_box_on")]
     pub box_holder: Option<NodeId>,
     /// The name of the node that supplied the lines.
@@ -348,8 +348,8 @@ impl LogSearch {
     }
 
     /// Changes a log level temporarily, on one node or on all. The change is first recorded in the
-    /// audit log. If that fails, only a caller on the local control socket may proceed, because the
-    /// audit failure may be the very fault under investigation.
+    /// audit log. If that fails, the change is refused, except for a caller on the local control
+    /// socket. That caller may need the logs to find out why the audit log fails.
     ///
     /// Returns the nodes that did not apply the level, each with its reason. An error means that
     /// nothing was changed.
@@ -555,8 +555,9 @@ impl LogFollower {
                 *position = LineKey::first_at(last_key_in_log.stamp);
             }
 
-            // The merge normally withholds lines until every node's search has reached their time.
-            // That is unnecessary here, because each node has its own position.
+            // The merge normally withholds all lines after any node's `stopped_at`, so that a
+            // shared cursor skips none of that node's lines. That is unnecessary here, because each
+            // node has its own position.
             matches.stopped_at = None;
         }
 

@@ -58,12 +58,12 @@ const TEMPORARY_LEVELS_MAX: usize = 32;
 /// A level may be changed for at most this long, which is enough to wait overnight for a problem.
 const LOG_LEVEL_DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The default `EnvFilter` directives. They precede the configured filter, which can thus override
-/// them.
+/// The default `EnvFilter` directives. The configured filter is appended to them, so it can
+/// override them.
 ///
-/// `h2` warns about every bad frame, so any client could fill the disk. `openraft` logs every step,
-/// and logs an unresponsive node as an error. Ringfort's `control` crate logs the important Raft
-/// events itself.
+/// `h2` warns about every bad HTTP/2 frame, so any client could flood the log. `openraft` logs
+/// every step, and logs an unresponsive node as an error. Ringfort's `control` crate logs the
+/// important Raft events itself.
 const DEFAULT_DIRECTIVES: &str = "h2=error,openraft=off";
 
 /// The `tracing` target for messages about the log itself.
@@ -237,7 +237,8 @@ pub(crate) fn to_blobs(lines: Vec<Line>) -> Vec<Blob> {
 /// `since_ms` is itself in the future.
 ///
 /// Pass `copy_last_stamp` when searching a copy of another node's log. It is the copy's last
-/// timestamp, and can raise the limit: that node's clock may have been ahead until it stopped.
+/// timestamp. If it is in the future, the limit is raised to include it, because that node's clock
+/// may have been ahead until the node stopped.
 pub(super) fn open_ended_search_limit(since_ms: u64, copy_last_stamp: Option<Stamp>) -> u64 {
     let latest_ms = dates::latest_plausible_ms(
         WallTime::now()
@@ -337,8 +338,8 @@ impl Logs {
     /// Ends the temporary levels that have expired.
     fn expire_temporary_levels(&self) {
         let now = WallTime::now();
-        // A level has expired if its end time is before this range. An end time after this range
-        // was computed while the clock was ahead, so that level is removed too.
+        // Keep only the levels whose end time is in `valid_end_times`. An earlier end time has
+        // passed. A later one can only have been computed while the clock was ahead.
         let valid_end_times = now + Duration::from_millis(1)
             ..=now + LOG_LEVEL_DURATION_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
 
@@ -437,7 +438,7 @@ impl Logs {
             .get()
             .and_then(|log| log.writer.lock().take());
         if let Some(writer) = writer {
-            // A panic of the writer cannot be logged.
+            // Ignore a panic of the writer thread, because no writer is left to log it.
             let _join_result = writer.join();
         }
     }
@@ -583,7 +584,7 @@ impl Default for Logs {
 impl FilterState {
     fn apply(&self) {
         if let Some(handle) = &self.handle {
-            // The reload fails only after logging has ended.
+            // Ignore the error: a reload fails only if the subscriber no longer exists.
             let _reload_result = handle.reload(build_filter(
                 &self.configured_filter,
                 &self.temporary_levels,
@@ -592,8 +593,9 @@ impl FilterState {
     }
 }
 
-/// Returns the environment variable (name and value) that makes a child process treat `pipe` as
-/// systemd's journal. Returns `None` unless this process's standard error is the journal.
+/// Returns the environment variable (name and value) that makes a child process format its output
+/// to `pipe` for systemd's journal. Returns `None` unless this process's standard error is the
+/// journal.
 pub fn journal_env_for_pipe(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     let stat = rustix::fs::fstat(pipe).ok()?;
     if !is_journal(&std::io::stderr()) {
@@ -764,7 +766,7 @@ impl Appender {
         self.copy_supervisor_log();
 
         if self.has_unsynced_lines && self.synced_at.elapsed() >= LOG_SYNC_INTERVAL {
-            // The log stays useful even if it cannot be synced.
+            // Ignore the error, because the log stays useful even if it cannot be synced.
             let _unsynced = self.writer.sync();
             (self.synced_at, self.has_unsynced_lines) = (time::mono(), false);
         }

@@ -140,9 +140,9 @@ enum PeerResponse {
     Unresponsive(String),
 }
 
-/// Examines the node whose data directory is `data_dir`, and queries the other members. If
-/// `accept_loss` is set, then makes the node the only voter. Even if this fails, the control
-/// journal (the Raft log on disk) may already have a new ID.
+/// Examines the node whose data directory is `data_dir`, and queries the other members. With
+/// `accept_loss`, also makes the node the only voter. A failed call may already have assigned a new
+/// ID to the control journal (the Raft log on disk).
 pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
     let dir = offline::lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
@@ -198,8 +198,8 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
 
 /// Assigns a new ID to the control journal (the Raft log on disk), because the recovered journal's
 /// positions restart from the beginning. Peers remember the highest position for each ID. With the
-/// old ID, a peer would report that this node has lost data, and the only voter would lose its
-/// right to vote.
+/// old ID, a peer would see a lower position and report that this node has lost data. This node,
+/// the only voter, would then lose its right to vote.
 fn assign_new_journal_id(dir: &DataDir) -> std::io::Result<()> {
     let (journal_metadata, _) = DurabilityFile::open(&dir.subdir("journal"))?;
     let new_journal_state = JournalState {
@@ -486,8 +486,8 @@ async fn probe_all(
     for (node, addresses) in &other_members {
         peers.add_member(*node, addresses.clone());
     }
-    // A peer may have taken over one of this node's addresses, so also dial those addresses as a
-    // last resort.
+    // A peer may have moved to one of this stopped node's addresses. So also try to reach the peers
+    // at those addresses, as a last resort.
     peers.set_former_addresses(
         state
             .member(identity.node)
@@ -581,8 +581,9 @@ async fn probe_peer(
     }
 }
 
-/// Returns whether the Raft logs of the survivor and a peer have diverged. The newer log would win
-/// an election. The logs have diverged if it lacks entries that the other node has already applied.
+/// Returns whether the Raft logs of the survivor and a peer have diverged. The newer of the two
+/// logs would win an election. They have diverged if the newer log lacks entries that were already
+/// applied from the older one.
 fn has_diverged_history(
     survivor: &SurvivorState,
     peer_last_entry: Option<EntryId>,

@@ -50,8 +50,8 @@ impl ConfigReloader {
             changes.join(", ")
         };
 
-        // Record the reload in the timeline directly, because the audit log cannot be written
-        // without a Raft majority.
+        // Write to the timeline directly, so that the reload is recorded even without a Raft
+        // majority. The audit log needs a majority.
         self.timeline.record_reload(&caller.name, &changes_text);
         self.control
             .record_audit(

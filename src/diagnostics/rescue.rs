@@ -129,7 +129,7 @@ impl Rescue {
         let dir = self.0.location.log_dir();
         let node = self.0.node.unwrap_or(NodeId(0));
 
-        // Do not create a missing directory.
+        // `start_writing` would create a missing directory, so check first that it exists.
         if dir.is_dir()
             && let Err(error) = logs.start_writing(&dir, node)
         {
@@ -272,8 +272,8 @@ impl Rescue {
         }
     }
 
-    /// Waits until a full disk has enough free space again. Never returns unless the first check
-    /// succeeds and finds the disk full.
+    /// Waits until a full disk has enough free space again. Waits forever if the first check fails
+    /// or finds that the disk is not full.
     async fn wait_for_free_space(&self) {
         let target_result = self
             .run_on_disk("looking for room", |location| {

@@ -2,8 +2,8 @@
 //! The scan searches for every secret that this machine knows, as plain text, hex, base64 or part
 //! of a URL. A file with a match is not sent.
 //!
-//! Text that only resembles an access token is masked, and does not block the file. Otherwise
-//! anybody could block a bundle by making up such text.
+//! Text that only resembles an access token is masked, and the file is still sent. Otherwise
+//! anybody could block all bundles by getting a made-up token into the log.
 
 use std::fs;
 use std::path::Path;
@@ -21,8 +21,8 @@ use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_runtime::settings::Settings;
 
 /// Binary keys are split into chunks of this length, and each chunk is searched for. A chunk is too
-/// long to match by chance. It is shorter than a line of a PEM file, so line breaks cannot hide a
-/// key.
+/// long to match by chance. It is much shorter than a line of a PEM file, so some chunk still
+/// matches if a key is wrapped over several lines.
 const KEY_CHUNK_BYTES: usize = 12;
 /// Text counts as a token only if at least this many characters follow the token prefix.
 const TOKEN_CHARS_MIN: usize = 40;
@@ -169,8 +169,8 @@ impl Secrets {
             }
         }
 
-        // Skip short passwords, and do not split passwords into chunks. A short string may be a
-        // word that every bundle contains.
+        // Skip short passwords, and do not split passwords into chunks. A short string could be an
+        // ordinary word, and would then block every bundle.
         for (name, password) in passwords
             .into_iter()
             .filter(|(_, password)| password.len() >= KEY_CHUNK_BYTES)
@@ -222,7 +222,8 @@ fn mask_with_prefix(text: &str, prefix: &str) -> String {
         );
 
         // The token prefix `rf_` may directly follow other characters, in a long name (`perf_…`) or
-        // in a real token (`Bearer%20rf_…`). Only the token has capital letters.
+        // in a real token (`Bearer%20rf_…`). To tell them apart, look for capital letters, which a
+        // name does not have.
         let is_name = masked.ends_with(is_token_char) && !token_chars.contains(char::is_uppercase);
         let is_token = token_chars.len() >= TOKEN_CHARS_MIN && !is_name;
         masked.push_str(if is_token { "[masked token]" } else { prefix });

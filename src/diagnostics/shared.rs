@@ -1,6 +1,6 @@
 //! Describes the cluster's state for operators. The state is divided into pieces, such as the users
-//! or the stored values. For each piece, the description has its kind (consistency mechanism), its
-//! purpose, its size, and what stops working while it is unavailable.
+//! or the stored values. The description gives each piece's kind (its consistency mechanism),
+//! purpose and size. It also says what stops working while the piece is unavailable.
 
 mod pieces;
 mod sizes;

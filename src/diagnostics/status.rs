@@ -93,7 +93,7 @@ pub struct RingCounts {
     /// The number of partitions whose owners are changing.
     #[serde(rename = "moving")]
     pub moving_partitions: usize,
-    /// The number of partitions with an owner that is not fully synced.
+    /// The number of partitions for which at least one owner is not fully synced.
     #[serde(rename = "behind")]
     pub unsynced_partitions: usize,
     /// The number of partitions that this node has yet to fetch from other nodes and merge into its
@@ -401,8 +401,8 @@ fn gauge(name: &'static str, help: &'static str, value: u64) -> Gauge {
     Gauge { name, help, value }
 }
 
-/// Renders the number of raised alarms for each alarm code. Codes without alarms get a row too, so
-/// that an alerting rule can distinguish a cleared alarm from a misspelt code.
+/// Renders the number of raised alarms for each alarm code. A code without alarms gets a row with
+/// 0. An alerting rule can thus distinguish a cleared alarm (0) from a misspelt code (no row).
 fn render_alarm_counts(alarms: &[AlarmDocument]) -> String {
     const METRIC_NAME: &str = "ringfort_alarms_raised";
     let render_row = |code: Code| {

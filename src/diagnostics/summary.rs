@@ -41,10 +41,11 @@ use ringfort_runtime::{Runtime, worker};
 const FORMAT_VERSION: u32 = 1;
 pub const SUMMARY_BYTES_MAX: usize = 64 * 1024;
 /// The maximum encoded size of the crashes in a summary. It leaves 16 KiB for the other fields,
-/// which are limited to far less than that.
+/// which need far less.
 const CRASHES_BYTES_MAX: usize = SUMMARY_BYTES_MAX - 16 * 1024;
 const CRASH_GROUPS_MAX: usize = 100;
-/// The maximum length of one stack frame's text. A long function name loses its generic parameters.
+/// The maximum length of one stack frame's text. Longer text is cut off at the end, where a
+/// function's generic parameters are.
 const FRAME_BYTES_MAX: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

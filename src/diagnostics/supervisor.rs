@@ -1,7 +1,7 @@
 //! The supervisor is the parent process of the worker, which runs the server. The supervisor starts
-//! the worker from the same binary, forwards signals to it and restarts it after a failure. Both
-//! share a process group, and the worker dies with the supervisor. The supervisor uses neither the
-//! network nor the store, and starts a thread only to unwind stacks.
+//! the worker from the same binary, forwards signals to it and restarts it after a failure. The two
+//! processes share a process group, and the worker dies with the supervisor. The supervisor uses
+//! neither the network nor the store, and starts a thread only to unwind a failed worker's stacks.
 //!
 //! Every unclean exit becomes a crash report. A short-lived child process, the crash sender,
 //! delivers the report to other nodes while the next worker starts (ADR 26).
@@ -83,8 +83,8 @@ pub async fn run(
     loop {
         let exit_code = match supervisor.run_worker().await? {
             // The previous release may be able to read data that this release considers damaged, so
-            // roll back this machine. Do not report a crash loop, because that would roll back the
-            // other machines too.
+            // roll back this machine. Do not use `CRASH_LOOP_PHRASE` as the reason, because that
+            // phrase would make the other machines roll back too.
             AfterExit::Exit(code)
                 if code == Exit::BadData.code()
                     && try_roll_back(
@@ -225,9 +225,9 @@ impl Supervisor<'_> {
         after_exit: &AfterExit,
     ) {
         // A start is refused if the worker exits before it locks the data directory, and is not
-        // restarted. Report only the first worker's refusal: after an earlier exit, the peers
-        // already know the cause. Never report `BadData` as a refusal, because the identity in the
-        // data directory may belong to another node.
+        // restarted. Only the first worker's start counts as refused: if an earlier worker has
+        // exited, the peers already know the cause. A `BadData` exit never counts, because the data
+        // directory may then hold another node's identity.
         let is_first_and_never_locked =
             self.last_exit.is_none() && !watched_worker.holds_data_dir();
         let is_refused_start = is_first_and_never_locked
@@ -245,13 +245,15 @@ impl Supervisor<'_> {
         }
 
         // The rescue console retries the worker periodically. If a retry fails for the same cause,
-        // store no new report. Such reports would displace the reports of the first failures.
+        // store no new report. Storage for reports is limited, so repeats would displace the
+        // reports of the first failures.
         let repeated_exit = self.last_exit.take().filter(|last_exit| {
             self.early_exits.count() > EXITS_BEFORE_RESCUE && last_exit.has_same_cause(&report)
         });
         let mut last_exit = match repeated_exit {
             Some(last_exit) => last_exit.record_repeat(&report),
-            // A report without a node id could not be attributed, so it is not stored.
+            // Do not store a report without a node id, because nobody could tell which node
+            // crashed.
             None => {
                 let has_node_id = report.node != NodeId(0);
                 watched_worker.store_report(report, may_store_report && has_node_id)
@@ -347,8 +349,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Starts a process that sends a report to other nodes. If that fails, the next worker delivers
-    /// the report, provided that the report is on disk.
+    /// Starts a crash sender, a process that sends `report` to other nodes. If the sender fails,
+    /// the next worker delivers the report, provided that the report is on disk.
     fn start_crash_sender(&mut self, report: &Report) {
         if self.crash_senders.len() >= CRASH_SENDERS_MAX {
             return;
@@ -356,7 +358,7 @@ impl Supervisor<'_> {
 
         let report_stdin = flight::memory_file_with(&report.encode());
         // The process's file size limit (`RLIMIT_FSIZE`) also applies to in-memory files. If the
-        // report exceeds it, send a shortened report through a pipe.
+        // report exceeds this limit, send a shortened report through a pipe.
         let report_stdin = report_stdin.or_else(|_size_limit_error| {
             flight::pipe_with(&classify::shorten(report.clone()).encode())
         });
@@ -459,8 +461,8 @@ fn is_killed_by_stop_signal(status: ExitStatus) -> bool {
 fn final_exit_code(status: ExitStatus, stop_requested: bool) -> Option<u8> {
     let code = status.code().and_then(Exit::from_code);
     match code {
-        // `SwitchingRelease` would make the launcher start another release. After a stop request, nothing
-        // may start.
+        // Exit with `Ok`, because nothing may start after a stop request. `SwitchingRelease` would
+        // make the launcher (the supervisor's parent) start another release.
         Some(Exit::SwitchingRelease) if stop_requested => Some(Exit::Ok.code()),
         // The exit was deliberate, or a restart would fail in the same way: wrong options, missing
         // permissions or damaged data.

@@ -16,8 +16,8 @@ use ringfort_runtime::worker;
 pub struct Destination {
     /// The upload URL without credentials, or a comma-separated list of mail addresses.
     pub to: String,
-    /// Whether the bundle is sent to the vendor. If no support address is set, it is mailed to the
-    /// recipients of alarms.
+    /// Whether the bundle is sent to the vendor. False if no support address is set. The bundle is
+    /// then mailed to the recipients of alarms.
     pub is_vendor: bool,
 }
 

@@ -51,8 +51,8 @@ const TIMELINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
 /// The size of one segment file. Old entries are deleted one segment (a sixteenth of the timeline)
 /// at a time.
 const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
-/// The capacity of the write queue. A cluster produces fewer entries than this during the longest
-/// disk stall.
+/// The capacity of the queue of entries that wait for the disk. Even a long disk stall should not
+/// fill it.
 const TIMELINE_QUEUE_MAX: usize = 1000;
 
 const TIMELINE_SIZE_LIMITS: SizeLimits = SizeLimits {
@@ -62,7 +62,7 @@ const TIMELINE_SIZE_LIMITS: SizeLimits = SizeLimits {
 
 /// The entries of all nodes.
 struct MergedTimeline {
-    /// Whether nodes have older entries that were not read.
+    /// Whether some node may have older entries that were not read.
     is_truncated: bool,
     /// The entries, each with its cause and the nodes that reported it.
     linked_entries: Vec<LinkedEntry>,
@@ -80,8 +80,10 @@ pub struct Filter {
     pub since_ms: u64,
     /// The end of the period in Unix milliseconds, inclusive.
     pub until_ms: u64,
-    /// Selects the entries about the given node. An entry without a node counts if the given node
-    /// is its only reporter.
+    /// Selects the entries about the given node. An entry that names no node also matches if only
+    /// the given node reported it. Some alarms usually have one cause on all nodes
+    /// (`Code::has_common_cause`). Such an alarm matches if the given node is among those that
+    /// reported it.
     pub node: Option<NodeId>,
     pub kind: Option<String>,
     pub phrase: Phrase,
@@ -447,9 +449,9 @@ impl Timeline {
         self.fetch_merged(filter).await.view(filter)
     }
 
-    /// Fetches the entries of all nodes, page by page from newest to oldest. Stops at enough
-    /// matches, or after [`SEARCH_TIME_MAX`]. Reads a few minutes before and after the filter's
-    /// period, so that related entries can be linked.
+    /// Fetches the entries of all nodes, page by page from newest to oldest. Stops once it has more
+    /// than `filter.limit` matches, or after [`SEARCH_TIME_MAX`]. Reads a few minutes before and
+    /// after the filter's period, so that related entries can be linked.
     async fn fetch_merged(&self, filter: &Filter) -> MergedTimeline {
         let since_ms = filter.since_ms.saturating_sub(TIMELINE_CAUSE_WINDOW_MS);
         let mut until_ms = filter
@@ -465,8 +467,9 @@ impl Timeline {
             let full_pages = pages
                 .iter()
                 .filter(|node_entries| node_entries.len() >= TIMELINE_PAGE_MAX);
-            // A node with a full page may have older entries. Take the oldest entry of each full
-            // page: the merged list is complete only from the newest of these.
+            // A node with a full page may have older entries. So the merged list is complete only
+            // for the period that all full pages cover. For example, if two full pages reach back
+            // to 9:00 and 10:00, it is complete from 10:00.
             let complete_from_ms = full_pages
                 .filter_map(|node_entries| {
                     node_entries.iter().map(TimelineEntry::timestamp_ms).min()
@@ -581,8 +584,8 @@ fn record_of(reporter: NodeId, incarnation: u64, numbered_event: &NumberedEvent)
     entry.to_record(incarnation, numbered_event.seq)
 }
 
-/// Merges the lines from disk and from memory, and returns the newest page. The two lists overlap,
-/// and either may have the oldest lines.
+/// Merges the lines from disk and from memory, and returns the newest page. A line may be in both
+/// lists, and either list may reach further into the past.
 fn newest_page(stored_lines: Vec<Vec<u8>>, recent_lines: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let with_stamp = |line: Vec<u8>| {
         (

@@ -154,8 +154,8 @@ impl SettingsTester {
         caller: &Caller,
         group_or_key: &str,
     ) -> Result<Vec<Trial>, NodeError> {
-        // The two proxy settings are defined in the settings group `guards`, but the test of the
-        // group `calls` (outbound connections) covers them.
+        // The two proxy settings belong to the group `guards`, but they are tested with the group
+        // `calls` (outbound connections).
         let group_or_key = if ["call_proxy", "call_direct"].contains(&group_or_key) {
             "calls"
         } else {
@@ -164,7 +164,8 @@ impl SettingsTester {
         let group = shared::find_group(group_or_key)
             .ok_or_else(|| Reason::NotFound.because(shared::not_shared_message(group_or_key)))?;
 
-        // An audit entry needs a Raft majority. Without a majority, skip the entry and test anyway.
+        // Writing to the audit log needs a Raft majority. Without a majority, skip the audit entry
+        // and run the test anyway.
         if self.control.raft.catch_up().await.is_ok() {
             self.control
                 .record_audit(
@@ -303,8 +304,9 @@ impl SettingsTester {
             }
             "mail" => self.test_mail(settings).await,
             "support" => test_support(settings).await,
-            // The hub (the vendor's monitoring server) is reached by mail here. A successful test
-            // proves that the SMTP login works, so clear the outbox's failures to resume delivery.
+            // In this case, reports go to the hub (the vendor's monitoring server) by mail. A
+            // successful test proves that the SMTP login works. So clear the outbox's recorded
+            // failures, which resumes any paused mail delivery.
             "hub" if settings.hub.mail_to.is_some() => test_hub(settings)
                 .await
                 .inspect(|_| self.outbox.clear_failures()),
@@ -397,8 +399,8 @@ fn format_list(items: &[String]) -> String {
     }
 }
 
-/// Tests the destination of support bundles without sending anything. Otherwise the vendor would
-/// get a test message from every machine of every customer.
+/// Tests the destination of support bundles without sending anything. A test message would reach
+/// the vendor from every machine of every customer.
 async fn test_support(settings: &Settings) -> Result<String, SettingsTestError> {
     if let Some(vendor) = settings.support.upload_server.clone() {
         return probe_vendor(vendor, VendorServer::probe_upload_url).await;

@@ -149,8 +149,8 @@ impl HealthAssessor {
         header.to_owned() + &metric_lines.concat()
     }
 
-    /// Computes the verdict from the given metrics snapshot and alarms. A page that displays the
-    /// same snapshot and alarms thus gets a consistent verdict.
+    /// Computes the verdict from the given metrics snapshot and alarms. A page can pass the data
+    /// that it displays, so that the verdict agrees with the rest of the page.
     pub fn evaluate(&self, snapshot: Option<&Snapshot>, alarms: &[Alarm]) -> Verdict {
         let evidence = Evidence {
             counts_assessment: snapshot.map(assess_request_counts),
@@ -410,14 +410,15 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
         ),
     };
 
-    // The app may call an external server or a bucket from a request handler that catches the
-    // error. So a failed call of this kind counts as background work only if it has affected other
-    // components.
+    // The app's calls to external servers and buckets are not always background work: a request
+    // handler may make such a call and catch its error. So these calls count as background work
+    // only if their change has affected other components.
     let is_background_work = worst_change.is_some_and(|change| {
         !(change.series.kind == SeriesKind::Server || change.series.is_sent_by_app())
             || !change.effects.is_empty()
     });
-    // `floods` means that most requests get one result, such as "not found" or a conflict.
+    // The change `floods` means that most requests get the same result, such as "not found" or a
+    // conflict.
     let is_only_misses_or_conflicts = view.changes.iter().all(|change| change.change == "floods");
     let (state, remark) = match impact {
         Some(Impact::WorkFails) if is_background_work => {

@@ -36,7 +36,7 @@ pub(crate) struct Backlog<T> {
 struct PausedSender<T> {
     pause_ends_at: Duration,
     /// The deferred turns, keyed by call id and then by sequence number. So the oldest call runs
-    /// first. If the calls shared the CPU evenly, they would all time out together.
+    /// first. If the sender's calls shared the CPU evenly, none might finish before its timeout.
     turns: BTreeMap<(u64, u64), T>,
 }
 

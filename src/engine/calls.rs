@@ -29,8 +29,8 @@ const WATCHDOG_REARM_CPU: Duration = Duration::from_millis(50);
 /// Once a turn has used this much CPU time, buffered responses are flushed so that the turn does
 /// not delay them.
 const FLUSH_THRESHOLD_CPU: Duration = Duration::from_millis(1);
-/// A wait of this length for a reply or for the CPU counts as a stall. A call that times out after
-/// a stall is not blamed on the app.
+/// A wait of this length for a reply or for the CPU counts as a stall. If a call times out after a
+/// stall, the app is not blamed.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// The most log lines and unhandled errors that one call may send, so that a loop cannot flood the
 /// node.
@@ -40,8 +40,9 @@ const LOG_MESSAGES_MAX: u32 = 200;
 #[derive(Default)]
 pub(crate) struct Exception {
     pub(crate) thrown: ThrownError,
-    /// The HTTP status of the nested request that caused the exception. Set only if this call is
-    /// not to blame: either the error was transient, or another method of the app threw it.
+    /// The HTTP status of the nested request that caused the exception. Set only if the current
+    /// call is not to blame: either the error was transient, or the request called a method of the
+    /// app and that method threw.
     pub(crate) upstream_status: Option<u16>,
 }
 
@@ -160,7 +161,8 @@ impl Calls {
     pub(crate) fn begin_turn(&mut self, call: Rc<Call>) {
         signals::RUNNING_CALL_ID.store(call.id, Ordering::Relaxed);
 
-        // A job's CPU limit applies between two awaits, so each of its turns starts from zero.
+        // A job's CPU limit applies to each run between two awaits, so reset the job's CPU time at
+        // the start of each turn.
         if self.runs_jobs && self.open_calls.contains_key(&call.id) {
             call.cpu_time.take();
         }
@@ -243,7 +245,8 @@ impl Calls {
     }
 
     /// Returns whether the current turn has exceeded a limit. If so, `exception` is only a symptom
-    /// of that. The limit is reported instead, with the exception's stack trace.
+    /// and must not be reported. `end_turn` reports the exceeded limit, with the exception's stack
+    /// trace.
     fn attribute_to_exceeded_limit(&mut self, exception: &Exception) -> bool {
         let Some(limit_error) = self.check_limits() else {
             return false;
@@ -366,7 +369,7 @@ impl Calls {
     }
 
     /// Sends a nested request on behalf of a call. If the call has already ended, sends nothing and
-    /// returns false: the request would not count against the calling device's limits.
+    /// returns false, because the request would bypass the calling device's limits.
     pub(crate) fn send_request(
         &mut self,
         request_id: u64,
@@ -444,9 +447,9 @@ impl Calls {
         let id = (u64::try_from(fires_at.as_micros()).ok()?..)
             .find(|id| !self.timers.contains_key(id))?;
 
-        // The current call normally owns the timer. But a promise chain that calls share, such as a
-        // lock, can outlive the call that started it. Once that call's deadline has passed, the
-        // oldest open call owns the timer instead.
+        // The current call normally owns the timer. But several calls can share a promise chain,
+        // such as a lock, and the chain can outlive the call that started it. Once that call's
+        // deadline has passed, the oldest open call owns the timer instead.
         let new_owner = if self.current_call.deadline <= now {
             self.open_calls.values().next()
         } else {
@@ -462,8 +465,8 @@ impl Calls {
     }
 
     /// Fails the calls that have timed out, and removes and returns the timers that must fire now.
-    /// `has_deferred_turns` checks whether a device has turns that wait behind other devices'
-    /// calls.
+    /// `has_deferred_turns` takes a sender id, and returns whether that device has turns waiting
+    /// behind other devices' calls.
     pub(crate) fn expire_calls_and_take_timers(
         &mut self,
         has_deferred_turns: impl Fn(Option<u64>) -> bool,

@@ -1,6 +1,6 @@
 //! The event loop of the JavaScript engine process. It loads the prelude (the built-in JavaScript
-//! runtime) and the app. It then passes expired timers, and messages from the parent process (the
-//! node), to `prelude/host.js`.
+//! runtime) and the app. It then calls `prelude/host.js` for each expired timer, and for messages
+//! from the parent process (the node).
 
 use std::cell::RefCell;
 use std::io;
@@ -248,8 +248,8 @@ impl<'js> EventLoop<'js> {
     }
 
     /// Runs the deferred turns of the devices whose pause has ended. If the process is idle, the
-    /// earliest pause ends at once. Each device gets at most one long turn per iteration of the
-    /// loop.
+    /// earliest pause ends at once. A long turn pauses its device again, so each device gets at
+    /// most one long turn per call of this function.
     fn run_backlog(&self, is_idle: bool) -> io::Result<()> {
         let round_start = now();
         if is_idle {

@@ -15,8 +15,8 @@ use rquickjs::{Ctx, Object, TypedArray, qjs};
 
 use crate::wire::HEAP_BYTES_MAX;
 
-/// Extra memory above the limit, so that the offending call can be interrupted and the other calls
-/// can finish.
+/// Extra memory above the limit, so that the app call that exceeded the limit can be interrupted,
+/// and the other calls can finish.
 const HEADROOM_BYTES: usize = 32 << 20;
 /// Near the limit, the heap grows by at least this much between two garbage collections.
 const GC_GROWTH_BYTES_MIN: usize = 2 << 20;
@@ -32,7 +32,7 @@ pub(crate) struct Heap {
 
 /// Lets the allocator trigger a garbage collection. By itself, QuickJS collects only when the heap
 /// has grown to 1.5 times its size after the last collection. That threshold can exceed the heap
-/// limit.
+/// limit, so the heap could overflow while it is full of garbage.
 #[derive(Clone, Default)]
 pub(crate) struct GcTrigger(Rc<Cell<Option<NonNull<qjs::JSRuntime>>>>);
 

@@ -92,9 +92,9 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
         _ => None,
     };
 
-    // This call is not to blame for a transient error, nor for `method_failed`. That code means
-    // that a method of one of the app's objects threw. The process that ran the method has already
-    // reported it.
+    // The running call is not to blame for a transient error, nor for the error code
+    // `method_failed`. That code means that the app called a method of one of its objects, and the
+    // method threw. The process that ran the method has already reported that failure.
     let is_upstream_error = |status: &u16| {
         [429, 503, 504, 507].contains(status)
             || to_limited_string(get_property(value, "code")) == "method_failed"
@@ -119,7 +119,8 @@ fn describe_thrown(value: &Value<'_>) -> ThrownError {
 }
 
 /// Describes a thrown value that has no `message`. The cost must not grow with the value's size.
-/// Otherwise the call could exceed a limit here, which would hide the app's real failure.
+/// Otherwise the app's call could exceed its CPU or memory limit here, which would hide the app's
+/// real failure.
 fn describe_value(value: &Value<'_>) -> String {
     const PROPERTIES_MAX: usize = 8;
 

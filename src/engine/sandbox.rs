@@ -1,5 +1,6 @@
 //! The sandbox of the JavaScript engine process. A seccomp filter lets the process use only memory,
-//! clocks, randomness, and the socket to its parent process (the node). See ADR 38.
+//! clocks, randomness, and the socket to its parent process (the node). See
+//! `docs/internals/adr/0038-apps.md`.
 #![expect(
     unsafe_code,
     reason = "system calls that no safe wrapper offers under our systemd unit"

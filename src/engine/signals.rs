@@ -1,7 +1,7 @@
 //! Handles fatal signals in the JavaScript engine process, including `SIGPROF` from its CPU
-//! watchdog (ADR 49). The handler sends a copy of the native stack to the parent process (the
-//! node), and exits. A signal may arrive inside the allocator, so the handler neither allocates nor
-//! locks.
+//! watchdog (see `docs/internals/adr/0049-stacks.md`). The handler sends a copy of the native stack
+//! to the parent process (the node), and exits. A signal may arrive inside the allocator, so the
+//! handler neither allocates nor locks.
 #![expect(unsafe_code, reason = "signal handlers have no safe interface")]
 
 use std::ffi::{c_int, c_void};
@@ -69,8 +69,9 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
     if !IS_WRITING.load(Ordering::SeqCst) {
         let registers @ [_, stack_pointer, ..] = registers(context);
         let stack_address = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
-        // `si_code` is at most 0 if a process sent the signal, and positive if the kernel did. The
-        // sandbox stops this process from sending signals, so the sender was another process.
+        // `si_code` is positive if the kernel sent the signal, and at most 0 if a process did. In
+        // the second case the sender is external, because the sandbox stops this process from
+        // sending signals.
         send_snapshot(&Snapshot {
             signal,
             is_external: si_code <= 0,
@@ -84,8 +85,8 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
         }
     }
 
-    // SAFETY: `_exit` is async-signal-safe. Shells also report death by a signal as 128 plus its
-    // number.
+    // SAFETY: `_exit` is async-signal-safe. The status follows the shell convention for death by a
+    // signal: 128 plus the signal's number.
     unsafe { libc::_exit(128 + signal) }
 }
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The CPU time limit of one call. It is not measured in wall time, because the app would then be
-/// blamed whenever the machine is busy.
+/// The CPU time limit of one call. A wall time limit this short would blame the app whenever the
+/// machine is busy.
 pub const CALL_CPU_MAX: Duration = Duration::from_secs(1);
 /// The wall time limit of one call, including its waits.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,8 +67,9 @@ pub enum ToEngine<'m> {
         /// What the app's manifest declares, as JSON.
         manifest_json: &'m str,
     },
-    /// An HTTP request for the app's `fetch` handler. Each new call has a higher id. `device` is
-    /// the calling device's fleet (group) and id, and `sender` is a numeric id for that device.
+    /// An HTTP request for the app's `fetch` handler. Call ids increase with each new call.
+    /// `device` is the calling device's fleet (group) and id, and `sender` is a numeric id for that
+    /// device.
     Fetch {
         call: u64,
         sender: Option<u64>,
@@ -207,8 +208,8 @@ pub struct ThrownError {
     pub class: String,
     pub message: String,
     pub stack: String,
-    /// The errors in the `cause` chain, and the `errors` of an `AggregateError`. The list is flat,
-    /// so their own `causes` are empty.
+    /// The errors in the `cause` chain, and the `errors` of an `AggregateError`. The list is flat:
+    /// in each entry, `causes` is empty.
     pub causes: Vec<ThrownError>,
     /// The name of the exported method or job function that threw. The node sets it after it
     /// receives the error.

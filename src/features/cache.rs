@@ -47,8 +47,9 @@ pub struct Cache {
     cluster: Arc<Cluster>,
     kv: Keys,
     leases: Mutex<Leases>,
-    /// Signals the release of a lease (the exclusive right to compute a result). A computation's id
-    /// selects its signal, so several computations may share a signal.
+    /// Signals the release of a lease. A lease is the exclusive right to compute a result, and a
+    /// caller must acquire it to get a ticket. A computation's id selects one of these signals, so
+    /// several computations may share a signal.
     lease_released: [Notify; 32],
     /// The callers on this node that wait for each computation.
     wait_queues: Mutex<BTreeMap<ComputationId, Arc<leases::WaitQueue>>>,
@@ -391,7 +392,8 @@ impl Cache {
         store_result
     }
 
-    /// Releases a ticket without storing a result, so that the next caller can compute the result.
+    /// Releases a ticket's lease without storing a result, so that the next caller can compute the
+    /// result.
     pub async fn release_ticket(&self, (query, basis): (CacheQuery, ComputationBasis)) {
         self.release_lease(&query, query.computation_id(basis))
             .await;

@@ -66,15 +66,15 @@ pub struct DocumentService {
     cached_routing_table: Mutex<Option<([u8; 32], Arc<Table>)>>,
 }
 
-/// The version in force at one moment.
+/// The version of a document that is in force at a requested time.
 #[derive(Debug, Clone)]
 pub struct EffectiveVersion {
     /// `None` if no version has taken effect yet, or if the document has been removed.
     pub version: Option<Version>,
     /// The number and the start time of the next version.
     pub next_version: Option<(u64, u64)>,
-    /// Whether the history is sealed up to this moment. If so, the version in force at this moment
-    /// can never change.
+    /// Whether the history is sealed up to the requested time. If so, `version` can never change
+    /// for that time.
     pub is_final: bool,
 }
 
@@ -156,8 +156,9 @@ impl DocumentService {
             .max(served_watermark.effective_from_ms)
     }
 
-    /// Like `now_ms`, but after a start it first waits for the node to compare its clock with its
-    /// peers. There is no wait if every version starts within the sealed history.
+    /// Like `now_ms`, but first waits until a newly started node has compared its clock with its
+    /// peers. There is no wait if all start times are sealed, because the clock then cannot affect
+    /// which version is in force.
     async fn synchronized_now_ms(&self, documents: &Documents) -> u64 {
         while !self.cluster.has_waited_for_clocks()
             && documents.unsealed_start_times().next().is_some()
@@ -383,8 +384,8 @@ impl DocumentService {
     }
 
     /// Waits for the clock comparison with the peers, and returns the cluster's time for use in a
-    /// command. Every command seals the history up to its time, so a single wrong clock must not
-    /// supply that time.
+    /// command. Every command seals the history up to its time, so that time must not depend on
+    /// this node's clock alone, which may be wrong.
     async fn command_time_ms(&self) -> u64 {
         while !self.cluster.has_waited_for_clocks() {
             sleep(Duration::from_millis(20)).await;

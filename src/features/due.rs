@@ -47,7 +47,8 @@ pub struct DueRowIndex {
 }
 
 /// Takes a key and a value, and returns whether they are a valid row for the handler. Invalid rows
-/// are skipped even if they have a `due` field, because they would stay due for ever.
+/// are skipped even if they have a `due` field. The handler could not update that field, so they
+/// would stay due for ever.
 pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 
 /// Periodically searches one bucket for due rows, and runs a handler for each. Tracks the rows that
@@ -138,8 +139,8 @@ impl DueRowIndex {
     /// thread.
     pub(crate) fn search_local_index(&self, search: &mut SearchRequest) -> Option<Candidates> {
         loop {
-            // Search even if this node has lost some rows, so that the intact rows do not wait for
-            // the repair.
+            // Search even if this node has lost some rows, so that the intact rows can be handled
+            // before the lost rows are repaired.
             match self.store.search_despite_gaps(search) {
                 IndexResponse::Found(candidates) => return Some(candidates),
                 // Skip the partitions that this node cannot search. Their other replicas find those
@@ -253,8 +254,9 @@ impl DueRowFinder {
             for (key, due_ms) in rows {
                 cursor.rewind_to(due_ms);
                 // A row's primary is the first responsive node that replicates it. The primary
-                // handles the row at once, and other replicas only after a delay. The call below
-                // returns `None` if this node is the primary, or if no replica is responsive.
+                // handles the row at once, and other replicas only after a delay.
+                // `remote_first_owner` returns `None` if this node is the primary, or if no replica
+                // is responsive.
                 let is_primary = self
                     .due_row_index
                     .kv

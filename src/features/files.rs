@@ -70,8 +70,8 @@ pub struct Files {
     health: Health,
 }
 
-/// A bucket of files. It holds bucket ids, so a running transfer cannot end up in a new bucket that
-/// was created with the same name.
+/// A bucket of files. It refers to its storage by bucket id. If the bucket is removed and recreated
+/// under the same name, a running upload or download therefore cannot reach the new bucket.
 #[derive(Debug)]
 pub struct FileBucket {
     name: String,
@@ -135,8 +135,8 @@ pub fn decode_stored_row(value: Option<&Sibling>) -> Result<FileMetadata, NodeEr
 
 /// Derives a write's operation id from its idempotency key and its intended effect, such as the
 /// file's digest. If a client reuses the key for a different request, that request thus gets a
-/// different id. Comparing rows could not detect such reuse, because even a true retry writes a
-/// different row.
+/// different id. Comparing the written rows could not detect such reuse, because a retry of the
+/// same request also writes a different row.
 fn derive_operation_id(idempotency_key: &[u8], effect: &[u8]) -> OpId {
     OpId(u128::from_le_bytes(checksum::sha256_16(&[
         idempotency_key,
@@ -384,9 +384,9 @@ impl Files {
             // Skip the write of a no-op edit, unless the edit has an id. The id must be stored, so
             // that a retry is recognised.
             if new_row == old_row && op_id.is_none() {
-                // Before returning, settle all pending Paxos proposals for the row. This edit may
-                // be meant to undo an earlier edit that timed out. That earlier edit must not take
-                // effect afterwards.
+                // This edit may be meant to undo an earlier edit that timed out and is still in
+                // flight. `read_settled` commits or aborts all pending Paxos proposals for the row,
+                // so the earlier edit cannot take effect after this call returns.
                 if Box::pin(self.kv.strong().read_settled(&key)).await? == stored_value {
                     return Ok((old_row, new_row));
                 }
@@ -413,8 +413,8 @@ impl Files {
                 Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => {
                     retry_backoff.wait_or_give_up(NodeError::Busy).await?
                 }
-                // If the edit was already applied, this retry has succeeded without writing
-                // `new_row`. So read the row to learn which uploads it still holds.
+                // If an earlier request with this `op_id` was applied, `new_row` was not written.
+                // So read the stored row to learn which uploads it still holds.
                 Ok(_) | Err(NodeError::Refused(apply::Refusal::OpIdReused)) if op_id.is_some() => {
                     let stored_row = self
                         .read_row(file)

@@ -52,8 +52,8 @@ pub struct Fleets {
     presence: Arc<Presence>,
     files: Arc<Files>,
     permits: Arc<Permits>,
-    /// Caches verified tokens by their SHA-256. An entry also keeps the device's rate limit and
-    /// write quota state alive, and the token of a busy device stays cached.
+    /// Caches verified tokens by their SHA-256. An entry also holds the device's rate limit and
+    /// write quota counters. A busy device's token stays cached, so its counters are not reset.
     verified_tokens: OnceLock<Cache<[u8; 32], Arc<VerifiedToken>>>,
     signature_check_count: AtomicU64,
 }
@@ -164,8 +164,8 @@ impl Fleets {
         })
     }
 
-    /// Updates the device's last-seen record. In each second, only the first admitted request and
-    /// the first refused request are recorded.
+    /// Updates the device's last-seen record. For each token and second, only the first admitted
+    /// request and the first refused request are recorded.
     fn record_contact(&self, token: &VerifiedToken, error: Option<&AdmissionError>, now_ms: u64) {
         let last_recorded_s = if error.is_some() {
             &token.last_refused_s

@@ -43,8 +43,8 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 
-/// The number of keys in the sample on which a new index is tested. The test warns about values
-/// that the index would leave out.
+/// A new index is tested on the values of this many keys. The test warns about values that the
+/// index would leave out.
 const TEST_SAMPLE_KEYS: usize = 200;
 
 /// One machine's build progress: the built partitions of each index, and any error that blocks the
@@ -384,7 +384,8 @@ impl Indexes {
             IndexResponse::Unavailable(unowned_partitions)
         };
 
-        // If a partition has moved, its rows may have been removed during the search.
+        // If a partition has been reassigned since `layout_version`, this node may have deleted its
+        // rows during the search. The result could then be incomplete.
         if has_partition_moved(&self.control.view(), layout_version, partitions) {
             Err(RefusalReason::StaleEpoch)
         } else {

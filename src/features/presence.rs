@@ -75,7 +75,7 @@ struct TrackedBucket {
     bucket_id: BucketId,
     /// The internal bucket that stores the presence rows.
     rows_bucket_id: BucketId,
-    /// The ids whose renewals this node receives, each with its lease (expiry time).
+    /// The expiry time of each id whose renewals this node receives.
     local_leases: Mutex<RenewalTable>,
     /// The roster: all ids that are present anywhere in the cluster. It is `None` until all rows
     /// have been read, and while the subscription to row changes is interrupted.
@@ -279,9 +279,9 @@ impl Presence {
             .unwrap_or_default();
         self.record_sign_off(tracked.bucket_id, id);
 
-        // Send a direct message to each other node that had a row, because its subscription reports
-        // the deletion only later. Until a node knows of the deletion, it records renewals only in
-        // memory and does not recreate its row.
+        // Notify the other nodes that had a row directly, because their subscriptions to row
+        // changes lag. A node that is unaware of the deletion records new renewals only in memory.
+        // It does not recreate its row, so the id would wrongly appear offline.
         let other_nodes = rows
             .iter()
             .map(|row| row.node)
@@ -298,7 +298,8 @@ impl Presence {
         Ok(())
     }
 
-    /// Records in memory that an id has signed off. Any node may have received the sign-off.
+    /// Records in memory that an id has signed off. The sign-off request may have reached this node
+    /// or a peer.
     pub fn record_sign_off(&self, bucket: BucketId, id: &str) {
         let tracked = self.buckets.lock().get(&bucket).cloned();
         if let Some(tracked) = tracked {

@@ -68,7 +68,8 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use view::PutJobResponse;
 
-/// The bytes of a rewritten row that do not count against the requesting device's write quota.
+/// Each step rewrites a whole row. Only the row's bytes beyond this size count against the
+/// requesting device's write quota.
 pub const UNCHARGED_ROW_BYTES: usize = 16 << 10;
 
 pub struct Queues {
@@ -87,8 +88,8 @@ pub struct Queues {
     queues_by_id: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
     /// The latest cluster-wide job counts of each queue.
     latest_counts: Mutex<BTreeMap<String, JobCounts>>,
-    /// For each queue, the group with the most jobs blocked by a delayed job. Covers only the
-    /// partitions whose jobs this node counts.
+    /// For each queue, the group in which a delayed first job blocks the most other jobs. Covers
+    /// only the partitions that this node scans for the job counts.
     blocked_groups: Mutex<BTreeMap<String, blocked::BlockedGroup>>,
     /// The queues that raise no dead-job alarm, because the deployed app handles their dead jobs
     /// promptly.
@@ -108,7 +109,8 @@ pub struct Queue {
     id: BucketId,
     offer_state: tokio::sync::Mutex<offers::OfferState>,
     owners: Mutex<Arc<offers::Owners>>,
-    /// Held by the one waiting take that polls the replicas. The other waiting takes queue for it.
+    /// Only one waiting take at a time polls the replicas. That take holds this lock, and the other
+    /// takes wait for the lock.
     poller: tokio::sync::Mutex<take::Poller>,
     waiting_take_count: AtomicUsize,
     /// Spreads takes over the replicas.
@@ -335,8 +337,9 @@ impl Queues {
         Ok(excess_bytes(self.kv.strong().read(&key).await?.as_ref()))
     }
 
-    /// Enqueues a job. `idempotency_key` must already be scoped to the client that sent it.
-    /// `parent_run` is set if the request comes from a job that runs in the deployed app.
+    /// Enqueues a job. `idempotency_key` must already be scoped to its client, so that the keys of
+    /// different clients cannot collide. `parent_run` is set if the request comes from a job that
+    /// runs in the deployed app.
     pub async fn put(
         &self,
         queue_name: &str,

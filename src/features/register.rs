@@ -67,8 +67,8 @@ pub struct RegisterCounts {
     pub takeover_count: u64,
     pub save_count: u64,
     pub refused_save_count: u64,
-    /// The state of a refused save is stored for recovery, up to a limit per id. This is the number
-    /// of such states that were deleted to stay within the limit.
+    /// When a save is refused, its state is stored for recovery. Each id has a limit on such
+    /// states. This field counts the states that were deleted to stay within that limit.
     pub evicted_state_count: u64,
     /// The register name and the monotonic time of the last refused save.
     pub last_refused_save: Option<(String, MonotonicTime)>,
@@ -278,8 +278,8 @@ impl Registers {
                 && holder == Some(session_id.as_str())
             {
                 // An earlier release by this holder may have timed out and still be in flight.
-                // `read_settled` first commits or aborts every pending write, so that release
-                // cannot take effect after this grant.
+                // `read_settled` first commits or aborts every pending write, so the earlier
+                // release cannot take effect after this take.
                 let settled_value = Box::pin(self.kv.strong().read_settled(&loaded.key)).await?;
                 if settled_value.is_some_and(|value| operation::etag(value.dot) == etag) {
                     return Ok(TakeOutcome::Taken {
@@ -337,8 +337,8 @@ impl Registers {
     /// its own newer save.
     ///
     /// If the token is outdated, the save is refused, and the state is stored separately for
-    /// recovery. If that write fails, the call returns an error, so that the program retains its
-    /// copy of the state.
+    /// recovery. If the state cannot be stored there, the call returns an error, so that the
+    /// program retains its copy of the state.
     pub async fn save(
         &self,
         caller: &Caller,

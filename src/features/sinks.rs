@@ -89,8 +89,8 @@ pub struct SinkService {
     last_seen_members_up: Mutex<Vec<NodeId>>,
     /// Whether the backlog has been loaded from the disk.
     is_backlog_loaded: AtomicBool,
-    /// When the last save of the delivery progress began. The lock also serializes saves, so that
-    /// they do not create concurrent versions.
+    /// When the last save of the delivery progress began. The lock also serializes saves, because
+    /// concurrent saves would store conflicting versions of the progress.
     save_lock: tokio::sync::Mutex<MonotonicTime>,
     /// Held while entries are leased to a pull consumer, so that two consumers get different
     /// entries.
@@ -322,7 +322,8 @@ impl SinkService {
     }
 
     /// Checks that the sink has delivered every change of this feed. Also fails if the nodes
-    /// disagree on which members are up.
+    /// disagree on which members are up. They may then disagree on who delivers a partition, so
+    /// their counts could miss changes.
     async fn check_delivered(
         &self,
         sink_name: &str,
@@ -510,8 +511,9 @@ impl SinkService {
         }
     }
 
-    /// Returns whether this node is serving and has loaded its backlog. Waits briefly for the
-    /// backlog, because loading starts only when the cluster's first sink is created.
+    /// Returns whether this node is serving and has loaded its backlog. Waits briefly if the
+    /// backlog is not loaded yet. Loading starts only when the cluster's first sink is created, so
+    /// a request about that sink may arrive too early.
     async fn is_ready(&self) -> bool {
         for _ in 0..50 {
             if self.is_backlog_loaded.load(Ordering::Acquire) {

@@ -2,10 +2,11 @@
 //! changes in the change log of the internal sink [`SITE_SINK_NAME`]. It leases batches of changes
 //! from that log.
 //!
-//! The calling site, on which `ringfort site link` was run, sends all requests. It uses the modules
-//! `driver` (background work), `flow` (batch transfer) and `line` (the HTTP connection). The other
-//! site handles the requests in `answer`. Both sites read and merge stored values through
-//! `transfer`. [`ringfort_proto::site::exchange`] explains why a deleted value never reappears.
+//! All requests come from one site: the *calling site*, on which `ringfort site link` was run. It
+//! uses the modules `driver` (background work), `flow` (batch transfer) and `line` (the HTTP
+//! connection). The other site handles the requests in `answer`. Both sites read and merge stored
+//! values through `transfer`. [`ringfort_proto::site::exchange`] explains why a deleted value never
+//! reappears.
 
 mod answer;
 mod compare;
@@ -79,9 +80,9 @@ impl SiteService {
         }
     }
 
-    /// Returns the keys in `partition` that have changes waiting for the other site. Their
-    /// tombstones must not be purged yet. Includes a bucket only if this node holds a replica of
-    /// that bucket's partition. Blocks the thread.
+    /// Returns the keys in `partition` that have changes waiting for the other site. The tombstones
+    /// of these keys must not be purged yet. Skips each bucket for which this node is not a replica
+    /// of `partition`. Blocks the thread.
     pub fn unsent_keys(&self, partition: PartitionId) -> UnsentKeys {
         let view = self.control.view();
         let local_node_id = self.cluster.identity.node;

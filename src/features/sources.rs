@@ -44,8 +44,9 @@ pub struct Sources {
     /// The number of rows that those attempts wrote or removed.
     rows_written: AtomicU64,
     /// An entry for each source whose last attempt on this node failed. It holds the run's
-    /// scheduled time, and an error summary that does not quote the file. Summaries are not
-    /// replicated. The replicated run history has only the full error, which may quote the file.
+    /// scheduled time, and an error summary that does not quote the file. The summaries exist only
+    /// in this node's memory. The replicated run history has just the full error, which may quote
+    /// the file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 

@@ -1,6 +1,6 @@
 //! A scheduled task and its runs as the API, the console and the CLI show them. A tick is a time
-//! for which a run is scheduled. Sources (scheduled file imports) are run by tasks, so their views
-//! build on these.
+//! for which a run is scheduled. Sources (scheduled file imports) are run by tasks, so the views of
+//! sources also use these types.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,8 @@ use ringfort_proto::tasks::state::{Run, Task};
 /// The maximum number of tasks or sources that one alarm lists.
 const LISTED_FAILURES_MAX: usize = 5;
 
-/// A scheduled task. If the task runs on each node, only the responding node's runs are shown.
+/// A scheduled task. If the task runs on each node, the runs shown are those of the node that
+/// answers the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Task")]
 pub struct TaskView {

@@ -129,9 +129,9 @@ impl TaskService {
         name: &str,
         document: &Document,
     ) -> Result<bool, NodeError> {
-        // Refuse to change a source's task directly. The Raft state machine enforces this too. But
-        // without this check, the validation below would reject the task's internal `call` field
-        // first, with a less helpful error.
+        // Refuse to change a source's task directly. The Raft state machine enforces this too. This
+        // check only gives a better error. A source's task has an internal value in its `call`
+        // field, which the validation below would reject first.
         if self.control.state().source(name).is_ok() {
             let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
             return Err(Reason::Conflict.because(reason).into());
@@ -155,8 +155,8 @@ impl TaskService {
     }
 
     /// Restores a task from a backup. Its fencing tokens continue above any that the original
-    /// cluster may have issued after the backup. If the task already exists, only its fencing
-    /// tokens are raised. For example, `ringfort alone` may have created it on demand.
+    /// cluster may have issued after the backup. The task may already exist, for example because
+    /// `ringfort alone` created it on demand. In that case only its fencing tokens are raised.
     pub async fn restore(
         &self,
         caller: &Caller,
@@ -237,7 +237,7 @@ impl TaskService {
     async fn sync_local_definitions(&self) {
         let cluster_dispatcher = &self.cluster_dispatcher;
         let local_dispatcher = &self.local_dispatcher;
-        // A failed sync is retried at the next poll.
+        // Ignore a failure, because `supervise_runners` repeats the sync periodically.
         let _sync_result = local_dispatcher
             .sync_definitions(cluster_dispatcher.tasks(), self.cluster.earliest_time_ms())
             .await;
@@ -288,8 +288,8 @@ impl TaskService {
                 is_repeated,
             };
             let response = match self.send_to_scheduler(dispatcher, request).await {
-                // The attempt may have started even though the request failed. It would then be
-                // reserved for `holder`, so repeat the request.
+                // The attempt may have started even though the request failed. The scheduler then
+                // reserves it for `holder`, so repeat the request to claim it.
                 Err(NodeError::RaftUnavailable { .. }) if started_at.elapsed() < wait_limit => {
                     continue;
                 }
@@ -358,7 +358,7 @@ impl TaskService {
 
     /// Handles a program's heartbeat, which renews the leases of the program's session and
     /// attempts. Returns the lease duration in milliseconds, and the program's fencing tokens by
-    /// task name. May fail with [`TaskError::NameTaken`].
+    /// task name. May fail with [`TaskError::ProgramNameTaken`].
     pub async fn handle_program_heartbeat(
         &self,
         session: ProgramSession,
@@ -393,7 +393,8 @@ impl TaskService {
                     lease_ms = lease_ms.min(granted_lease_ms);
                     fences_by_task.extend(fences);
                 }
-                // Attempts of tasks that run on each node continue without a Raft leader.
+                // There is no Raft leader, but the local scheduler has renewed some attempts.
+                // Report success, because tasks that run on each node need no leader.
                 Err(NodeError::RaftUnavailable { .. }) if !fences_by_task.is_empty() => {}
                 failure => return Err(failure.err().unwrap_or_else(no_scheduler_error)),
             }

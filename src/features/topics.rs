@@ -16,9 +16,9 @@ use ringfort_runtime::random::random_u64;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::appended;
 
-/// How far the stored time is set ahead of the newest key. A busy node thus rewrites the file only
-/// once per this interval. A restart takes about as long, so the clock has normally passed the
-/// stored time after a restart.
+/// The stored time is set this far ahead of the newest key's timestamp, so that a busy node
+/// rewrites the file only about once a second. A restart also takes about a second. By then the
+/// clock has normally passed the stored time, so new keys are not dated in the future.
 const STORED_TIME_LEAD_MS: u64 = 1000;
 
 pub struct Topics {
@@ -48,8 +48,9 @@ impl Topics {
         let (key, key_time_ms) = key_generator.next(self.cluster.earliest_time_ms(), random_u64());
 
         // Rewrite the file unless the stored time is later than this key. Also rewrite it if the
-        // stored time is too far ahead. Such a time predates a large clock correction, and no
-        // longer protects the key order.
+        // stored time is too far ahead. That happens after the clock was set back by more than
+        // `STEP_BACK_MS_MAX`. The keys then restart from the new time, so the old stored time no
+        // longer applies.
         let covers_key = move |stored_time_ms: u64| {
             (key_time_ms + 1..=key_time_ms + STEP_BACK_MS_MAX).contains(&stored_time_ms)
         };

@@ -108,8 +108,8 @@ impl Watches {
         Ok(view.bucket_of_any_kind(bucket)?.id)
     }
 
-    /// Adds a client to the watch of a bucket, and starts the watch if needed. Ending a watch takes
-    /// the same lock on the watched buckets, so no client joins a watch that has ended.
+    /// Adds a client to the watch of a bucket, and starts the watch if needed. Both this function
+    /// and `try_end_watch` lock `watched_buckets`, so no client joins a watch that has ended.
     fn add_client<T>(
         self: &Arc<Self>,
         bucket_id: BucketId,

@@ -117,9 +117,8 @@ pub fn rows(bytes: &[u8]) {
     }
 }
 
-/// Parses the bytes as input from external parties: the receivers of sinks (outgoing change feeds),
-/// OpenID providers, devices and joining machines. Also parses them as the metadata of a file in a
-/// backup.
+/// Parses the bytes as input from external parties: servers that receive change feeds, OpenID
+/// providers, devices and joining nodes. Also parses them as the metadata of a file in a backup.
 pub fn answers(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let _ignored = (

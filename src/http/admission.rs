@@ -34,8 +34,8 @@ pub mod download;
 /// The permits that a request holds until its response is ready.
 pub struct RequestPermits {
     _slot: Option<RequestSlot>,
-    /// [`AdmittingBody`] stores the slot here when the last byte of the body arrives. That may
-    /// happen after `RequestPermits` is dropped.
+    /// The slot of a request with a body. [`AdmittingBody`] stores it here when the last byte of
+    /// the body arrives, which may be after `RequestPermits` is dropped.
     slot_cell: Option<SlotCell>,
     _request_count_permit: Option<SharePermit>,
     slot_wait: Duration,
@@ -45,8 +45,8 @@ pub struct RequestPermits {
 /// caller's share, and the [`WaitTimes`].
 type SlotCell = Arc<Mutex<Option<(RequestSlot, Option<BodyMeter>, WaitTimes)>>>;
 
-/// The time that a request waited for its slot, and the time that it waited for its body. A request
-/// that never waits does not read the clock.
+/// The time that a request waited for its slot, and the time that it waited for its body. Each is
+/// zero if there was no wait; the clock is then not read.
 type WaitTimes = (Duration, Duration);
 
 impl RequestPermits {
@@ -169,8 +169,8 @@ pub async fn acquire_slot(
     })
 }
 
-/// The amount that a large response is charged to the caller's share. The charge lasts until the
-/// client has read the last byte.
+/// Counts a large response's size against the caller's share. The charge lasts until the client has
+/// read the last byte.
 #[derive(Clone)]
 pub(super) struct ResponseCharge {
     _permit: Arc<SharePermit>,

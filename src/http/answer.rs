@@ -37,7 +37,7 @@ pub struct ResponseBody {
 }
 
 /// Reserves memory for a response and wraps its body. If no memory becomes available in time,
-/// replaces the response with an error. `is_read` is whether the request's method is safe.
+/// replaces the response with an error. `is_read` is true for a read-only method, such as `GET`.
 pub async fn wrap_response(
     connections: &ConnectionTable,
     open_request: OpenRequest,
@@ -122,7 +122,8 @@ impl HttpBody for ResponseBody {
         let chunk = if this.unsent.len() > this.max_chunk_bytes {
             this.unsent.split_to(this.max_chunk_bytes)
         } else {
-            // Copy the last chunk, so that the whole body's buffer can be freed.
+            // Copy the last chunk. A slice would keep the whole body's buffer alive until the chunk
+            // is sent.
             Bytes::copy_from_slice(&std::mem::take(&mut this.unsent))
         };
         this.open_request.record_ready_bytes(chunk.len() as u64);

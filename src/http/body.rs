@@ -1,6 +1,7 @@
 //! Reads request bodies within size limits. If `Content-Length` exceeds the limit, the body is
-//! refused before any byte is read. Reading also stops if the actual size exceeds the limit. The
-//! total size of buffered bodies never exceeds the node's memory budget.
+//! refused before any byte is read. Reading also stops if the actual size exceeds the limit.
+//! Buffered bodies count against the node's memory budget, except for those that `read_small`
+//! reads.
 
 use std::io;
 use std::pin::Pin;
@@ -26,7 +27,7 @@ use ringfort_runtime::{drill, worker};
 /// The longest allowed gap between two chunks of a body. Without a limit, a stalled sender would
 /// keep its memory reserved.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest allowed gap between two chunks on a slow network link. Such a link may queue many
+/// Replaces `BODY_STALL_TIMEOUT` for a sender on a slow network link. Such a link may queue many
 /// seconds of data and then lose packets.
 const SLOW_LINK_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum transfer rate does not apply during this initial period, because even a small body
@@ -369,8 +370,8 @@ fn bytes_outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
 /// that string.
 fn check_no_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL_ESCAPE: &[u8] = b"\\u0000";
-    // This also matches the literal text `u0000` after an escaped backslash. That false positive is
-    // harmless, because such text is not valid in a name either.
+    // This also matches `\\u0000`, an escaped backslash followed by plain text. That false positive
+    // is harmless, because no valid name, such as a bucket's, contains that text.
     let Some(offset) = bytes
         .windows(NUL_ESCAPE.len())
         .position(|window| window == NUL_ESCAPE)

@@ -32,9 +32,9 @@ const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(60);
 const BATCH_BYTES_MAX: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
 const RECONNECT_DELAY_MS: u64 = 1000;
-/// The target reconnection rate for streams that were opened by the app (the JavaScript code
-/// deployed on the cluster). Each such reconnection runs the app's handler again, so random delays
-/// spread the reconnections over time.
+/// The target reconnection rate for streams that the app (the JavaScript code deployed on the
+/// cluster) has authorized. Each reconnection runs the app's handler again, so clients get random
+/// retry delays that spread the load to about this rate.
 const RECONNECTS_PER_MS: u64 = 2;
 
 /// A source of server-sent events.
@@ -78,7 +78,7 @@ struct EventStream<S> {
     node: Node,
     caller: Caller,
     source: S,
-    /// The app's authorization, if the app has opened this stream.
+    /// The app's authorization, if the client opened this stream through the app.
     grant: Option<Box<LiveStreamGrant>>,
     heartbeats: Interval,
     next_last_seen_update: Instant,
@@ -163,8 +163,9 @@ impl AsRef<[u8]> for ChargedChunk {
 
 impl<S: EventSource> EventStream<S> {
     /// Charges a large chunk to a browser's memory quota (its share). If the chunk exceeds the
-    /// quota, replaces it with a `reset` event. Without this limit, anybody could open a stream on
-    /// a public path of the app, and hold memory by never reading it.
+    /// quota, replaces it with a `reset` event, which tells the client that it has missed changes.
+    /// Without this limit, anybody could open a stream on a public path of the app, and hold memory
+    /// by never reading it.
     fn charge_to_quota(&self, text: String) -> Bytes {
         let must_charge = text.len() > 2 * BATCH_BYTES_MAX
             && self

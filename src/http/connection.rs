@@ -75,8 +75,9 @@ struct ReadProgress {
 }
 
 impl ReadProgress {
-    /// Returns how long the server may wait for the client's next read. Earlier waits reduce this
-    /// timeout. Bytes that the client has read restore it, up to the maximum.
+    /// Returns how long the server may wait for the client's next read. Time spent in earlier waits
+    /// is subtracted from the timeout. One second is added back for every
+    /// `RESPONSE_BYTES_PER_S_MIN` bytes that the client has read, up to the full timeout.
     fn stall_timeout(&self) -> Duration {
         let time_credit = Duration::from_secs(self.read_bytes / RESPONSE_BYTES_PER_S_MIN);
         let max_timeout = if self.is_file_download {
@@ -192,7 +193,7 @@ impl OpenConnection {
     }
 
     /// Returns the time at which the connection times out if nothing happens, and the close reason.
-    /// Returns `None` while the client waits for the server.
+    /// Returns `None` while requests are open but no response bytes are ready.
     fn deadline(&self) -> Option<(Instant, CloseReason)> {
         let state = self.state();
         if state.open_requests.is_empty() {
@@ -219,13 +220,13 @@ impl OpenConnection {
             let sleep_time = match self.deadline() {
                 Some((deadline, reason)) if deadline <= now => return reason,
                 Some((deadline, CloseReason::Idle)) => deadline.saturating_duration_since(now),
-                // Wake up before a file download's long deadline, because a later response may set
-                // an earlier deadline.
+                // Cap the sleep. A file download's deadline can be minutes away, and another
+                // response may set an earlier deadline in the meantime.
                 Some((deadline, CloseReason::Abort)) => deadline
                     .saturating_duration_since(now)
                     .min(CLIENT_READ_TIMEOUT),
-                // No deadline is set yet. A new deadline is at least `CLIENT_READ_TIMEOUT` away, so
-                // check again after that time.
+                // No deadline is set, and setting one does not wake this task. Check again after
+                // `CLIENT_READ_TIMEOUT`, the time until a new response's first deadline.
                 None => CLIENT_READ_TIMEOUT,
             };
 
@@ -279,7 +280,8 @@ impl Drop for OpenRequest {
             .open_requests
             .retain(|(request_id, _)| *request_id != self.request_id);
         state.idle_since = now;
-        // The last bytes may not be flushed yet.
+        // The response's last bytes may not be flushed yet. Save the flush count, so that
+        // `is_flushed` can detect the next flush.
         state.flush_count_at_request_end =
             Some(self.connection.flush_count.load(Ordering::Relaxed));
     }

@@ -23,7 +23,7 @@ use ringfort_runtime::outcomes::{Outcome, OutcomeCounters};
 /// is low because a waiting response already occupies memory outside the budget.
 const RESPONSES_WAITING_MAX: usize = 32;
 
-/// At the total limit, the fraction 1 / `EVICTION_BATCH_DIVISOR` of the connections is evicted at
+/// When the table is full, about `total_limit / EVICTION_BATCH_DIVISOR` connections are evicted at
 /// once. Batching saves time, because choosing what to evict requires a scan of all connections.
 const EVICTION_BATCH_DIVISOR: usize = 150;
 /// How many stalled connections are evicted in one batch, to free the memory of their responses.

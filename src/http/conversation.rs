@@ -35,8 +35,8 @@ pub(super) struct ConnectionContext {
     pub(super) connection_table: ConnectionTable,
     pub(super) connection: Arc<OpenConnection>,
     pub(super) peer: Peer,
-    /// The process's pause count when the connection was accepted. A pause is a period in which the
-    /// whole process was suspended.
+    /// How many times the whole process had been paused (suspended) when the connection was
+    /// accepted.
     pub(super) pause_count_at_accept: u64,
 }
 
@@ -49,7 +49,7 @@ impl ConnectionContext {
     ) -> impl Future<Output = io::Result<Response<ResponseBody>>> + Send + use<> {
         // Drop the request if the process has been paused since it accepted the connection. The
         // request may predate the pause, and its client has probably timed out. The local control
-        // socket is exempt, because an operator does wait through a pause.
+        // socket is exempt, because its client is an operator, who keeps waiting.
         let may_predate_pause =
             self.peer != Peer::ControlSocket && pulse::pause_count() != self.pause_count_at_accept;
 
@@ -115,7 +115,8 @@ fn date_header() -> HeaderValue {
     })
 }
 
-/// Turns a panic into a 500, so that the other requests of the connection continue.
+/// Turns a handler's panic into a 500 response, so that the other requests of the connection
+/// continue.
 pub(super) fn response_or_500(
     handler_result: std::thread::Result<Response<Body>>,
 ) -> Response<Body> {

@@ -2,9 +2,9 @@
 //! ("corking") the connection's writes.
 //!
 //! hyper queues the head and the body in the request's task, and the connection's task may flush
-//! between the two. If curl 7.88 receives the head alone, it ends its upload before it has sent
-//! `Content-Length` bytes. The `h2` library then resets the stream, and the response body that
-//! explains the error is lost.
+//! between the two. If curl 7.88 receives the head alone, it ends its upload early. The request
+//! body is then shorter than its `Content-Length`, so the `h2` library resets the stream, and the
+//! response body that explains the error is lost.
 
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -4,7 +4,8 @@
 //! - the outcome series (one counter per activity, resource, token and result);
 //! - the table of refused requests.
 //!
-//! Requests on the routes for devices are also counted per client, to list the busiest clients.
+//! Requests to the routes that devices use are also counted per client, to list the busiest
+//! clients.
 //!
 //! A resource name from a request, such as a bucket name, becomes a series label only if the
 //! resource exists.
@@ -55,8 +56,8 @@ pub struct OutcomeOverride {
     pub detail: String,
 }
 
-/// Tracks one request for the metrics. A drop before [`Self::finish`] means that the client has
-/// disconnected or the handler has panicked.
+/// Tracks one request for the metrics. If the tracker is dropped before [`Self::finish`], the
+/// client has disconnected or the handler has panicked.
 pub(super) struct RequestTracker<'r> {
     node: &'r Node,
     entry: &'r RouteEntry,
@@ -76,8 +77,8 @@ pub(super) struct RequestTracker<'r> {
     pub(super) slot_wait: Duration,
     /// The time that the request body took to arrive.
     pub(super) body_wait: Duration,
-    /// Whether the request is a long poll: its handler has released the request slot and waits for
-    /// an event.
+    /// Whether the request is a long poll: it releases its request slot, and then waits for an
+    /// event.
     pub(super) is_long_poll: bool,
 }
 
@@ -158,8 +159,8 @@ pub fn record_batch_operation(
     }
 }
 
-/// Counts an outcome. Its resource name (`outcome.object`) comes from the request, so the name is
-/// validated before a new series is created.
+/// Counts an outcome. Its resource name (`outcome.resource_name`) comes from the request, so the
+/// name is validated before a new series is created.
 fn record_outcome(node: &Node, outcome: &Outcome<'_>) {
     if !node.request_outcomes.add_if_series_exists(outcome) {
         node.request_outcomes
@@ -378,8 +379,9 @@ impl<'r> RequestTracker<'r> {
             outcome.token_name = token_name.as_deref().unwrap_or_default();
         }
 
-        // A call to the app releases its request slot, as a long poll does. However, it then waits
-        // for the app's code to run, and that time counts as latency.
+        // A call to the app is marked as a long poll, because it releases its request slot. Its
+        // wait was therefore subtracted from `latency`. Use the full time instead, because the call
+        // was waiting for the app's code to run.
         let latency = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             self.started_at.elapsed()
         } else {
@@ -446,8 +448,8 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    /// Moves a long poll to a separate activity, because the far more numerous plain reads would
-    /// hide its outcomes.
+    /// Gives a long poll its own activity label. Under the same label, the far more numerous plain
+    /// reads would hide its outcomes.
     fn label_long_poll(&self, outcome: &mut Outcome<'_>) {
         if self.is_long_poll && [READS, DOWNLOADS, DOCUMENT_FETCHES].contains(&outcome.activity) {
             outcome.activity = if outcome.resource_kind == SeriesKind::Document {
@@ -527,7 +529,7 @@ impl Drop for RequestTracker<'_> {
         self.label_long_poll(&mut outcome);
 
         // Record an abandoned app call as slow too, because clients abandon the slowest calls. Skip
-        // the other routes, where the client may have requested the wait.
+        // the other routes, where a long duration may be a long poll that the client requested.
         if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             outcome.duration = self.started_at.elapsed();
             if self

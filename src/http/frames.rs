@@ -34,7 +34,7 @@ const CORRUPT_BIT: u8 = 1;
 pub struct ControlFrameLimiter {
     header: [u8; HEADER_BYTES],
     header_len: usize,
-    /// Bytes of the payload that are still to come.
+    /// The number of bytes of the current frame's payload that are still to come.
     remaining_payload_bytes: usize,
     counter: FrameCounter,
     is_over_limit: bool,

@@ -25,7 +25,7 @@ enum FramingState {
     ChunkData(u64),
     ChunkEnd,
     Trailers,
-    /// A request was corrupted, and the connection ends.
+    /// The checker has corrupted an ambiguous request, so hyper will close the connection.
     Corrupted,
 }
 
@@ -137,8 +137,9 @@ impl FramingChecker {
             Err(AmbiguousLine)
         };
         if line_check.is_err() {
-            // Avoid overwriting the line ending, because hyper responds only after it has seen the
-            // end of the request head.
+            // Corrupt the first byte of `rest`, and leave the line ending intact: hyper responds
+            // only after it has seen the end of the request head. If `rest` starts with the line
+            // ending, there is no other choice than to corrupt the line feed.
             let corrupt_offset = if matches!(rest.first(), Some(b'\r' | b'\n')) {
                 newline_offset
             } else {

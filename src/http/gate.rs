@@ -42,8 +42,8 @@ pub(super) const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
 /// How long a rate-limited range request may wait to be admitted. Firmware updaters read a file in
 /// small ranges, and abort at the first 429.
 const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The maximum number of nodes in [`NODES_HEADER`]. It is high enough that one of them is likely to
-/// be up, and low enough for any client's header size limit.
+/// The maximum number of nodes in [`NODES_HEADER`]. With this many, at least one listed node is
+/// likely to be up, and the header still fits any client's size limit.
 const NODES_LISTED_MAX: usize = 4;
 
 /// This header holds the milliseconds since the node's last contact with the Raft group, which
@@ -139,7 +139,7 @@ impl AccessMiddleware {
         let (slot_requirement, is_admitted) =
             if let Some(caller) = request.extensions().get::<WebCaller>() {
                 // The request arrived at the web port, which serves the deployed app's pages. That
-                // port's handler has already authorized the caller.
+                // port's handler has already authorized the caller, so `admit` is skipped.
                 tracker.record_browser_sender(&request, caller);
                 (Ok(SlotRequirement::Required), false)
             } else {
@@ -584,8 +584,9 @@ pub(super) fn add_security_headers(response: &mut Response, cache_policy: Option
     headers
         .entry(header::X_CONTENT_TYPE_OPTIONS)
         .or_insert(const { HeaderValue::from_static("nosniff") });
-    // A response with a content security policy needs no default referrer policy. It is either a
-    // console page, which sets its own, or a stored value, which may not load other resources.
+    // A response with a content security policy needs no default referrer policy. Such a response
+    // is a console page or a stored value. A console page sets its own referrer policy, and a
+    // stored value is forbidden to load other resources.
     if !headers.contains_key(header::CONTENT_SECURITY_POLICY) {
         headers
             .entry(header::REFERRER_POLICY)

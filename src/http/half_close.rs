@@ -3,9 +3,9 @@
 //!
 //! A client may half-close the connection (close only its sending side) and still wait for the
 //! response (RFC 9112 §9.6), as `nc -N` does. A client that has timed out causes the same EOF, but
-//! its request must be cancelled. A delayed write could overwrite the client's next write through
-//! another node. Only the timing distinguishes the two cases: a half-close follows the request at
-//! once.
+//! its request must be cancelled. That client may send a newer write to another node, and the
+//! delayed request could overwrite it. Only the timing distinguishes the two cases: a half-close
+//! follows the request at once.
 
 use std::time::Duration;
 

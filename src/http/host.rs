@@ -50,8 +50,8 @@ fn request_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> RequestHost<'r> {
     }
 }
 
-/// Returns a 421 if a plain HTTP request names a host other than this node. Allocates nothing on
-/// success.
+/// Fails with status 421 (Misdirected Request) if a plain HTTP request names a host other than this
+/// node. Allocates nothing on success.
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
     check_with_names(request, |name| node.configuration.is_local_name(name)).inspect_err(
         |problem| {
@@ -125,7 +125,8 @@ fn is_accepted_host(host: &str, is_local_name: impl Fn(&str) -> bool) -> bool {
     is_port(port) && !name.is_empty() && is_accepted_name()
 }
 
-/// Any port number is accepted, because the request may have come through port forwarding.
+/// Whether `port` consists only of digits. The number is not compared with this node's port,
+/// because the request may have come through port forwarding.
 fn is_port(port: &str) -> bool {
     port.bytes().all(|byte| byte.is_ascii_digit())
 }

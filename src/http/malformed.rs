@@ -12,7 +12,7 @@ use ringfort_base::limits::HEAD_BYTES_MAX;
 const HEADER_FIELDS_MAX: usize = 100;
 
 /// Whether these bytes start a 4xx response. The first status digit is checked before the prefix,
-/// because it quickly rules out most output.
+/// because that cheap test rejects most responses.
 pub(super) fn starts_with_4xx_status(response: &[u8]) -> bool {
     response.get(9) == Some(&b'4') && response.starts_with(b"HTTP/1.")
 }

@@ -26,8 +26,8 @@ use ringfort_runtime::share_owner::ShareOwner;
 /// The error code for a device request that is refused in rescue mode. In that mode, the node has
 /// failed to start and serves only diagnostics.
 pub(crate) const RESCUE_MODE_CODE: &str = "rescue";
-/// The error code for an exception that an object's method has thrown in the deployed JavaScript
-/// app.
+/// The error code for an exception in the deployed JavaScript app, thrown by a method of one of its
+/// objects.
 pub const METHOD_FAILED: &str = "method_failed";
 
 /// The code of [`NodeError::Busy`].
@@ -338,8 +338,9 @@ impl Problem {
             |code| new_problem(StatusCode::SERVICE_UNAVAILABLE, code).with_outcome("failed");
 
         match error {
-            // A token, or all anonymous visitors together, have a quota (share) on each node. If it
-            // is used up here, the client should try another node, just as when this node is busy.
+            // Each token has a separate quota (share) on each node, and so do all anonymous
+            // visitors together. If that quota is used up on this node, the client should try
+            // another node, just as when this node is busy.
             NodeError::Busy
             | NodeError::ShareUsedUp {
                 owner: ShareOwner::Token(_) | ShareOwner::AllVisitors,

@@ -1,6 +1,7 @@
 //! The fast path serves simple HTTP/1.1 requests without hyper, with one socket read and one socket
-//! write each. A request is simple if the [`simple`] parser accepts it, as it does most small
-//! requests. At the first other request, hyper takes over the connection and all unprocessed bytes.
+//! write each. A request is simple if the [`simple`] parser accepts it. Most small requests are
+//! simple. At the first request that is not, hyper takes over the connection and all unprocessed
+//! bytes.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -21,7 +22,7 @@ use crate::conversation::{ConnectionContext, wait_for_stop};
 use crate::{half_close, header_case, simple};
 use ringfort_base::limits::{HEAD_READ_TIMEOUT, SMALL_BODY_BYTES_MAX};
 
-/// The size of one read. Most device requests fit, including their values.
+/// The size of one read. Most requests from client devices fit, including their bodies.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// The buffer capacity that is reserved for the head of a response.
 const RESPONSE_HEAD_CAPACITY: usize = 640;
@@ -102,8 +103,9 @@ where
             let mut response = tokio::select! {
                 biased;
                 response = connection_context.respond(request) => response?,
-                // Cancel the request if the client has disconnected. A delayed write could
-                // overwrite the client's next write through another node.
+                // Cancel the request if the client has disconnected. The client may go on to store
+                // a newer value through another node, and this delayed request could overwrite that
+                // value.
                 () = wait_for_disconnect(stream, &mut input) => return Ok(true),
             };
             if *stop_flag.borrow() {
@@ -146,8 +148,9 @@ async fn read_more<S: AsyncRead + Unpin>(
     .await
 }
 
-/// Completes when the client no longer waits for the response. Never completes if the client has
-/// pipelined another request.
+/// Completes when the client has disconnected. An EOF right after the request may be a half-close
+/// by a client that still waits for the response, so such an EOF gets a grace period. Never
+/// completes if the client has pipelined another request.
 async fn wait_for_disconnect<S: AsyncRead + Unpin>(stream: &mut S, input: &mut BytesMut) {
     if !input.is_empty() {
         return std::future::pending().await;

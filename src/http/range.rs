@@ -55,8 +55,8 @@ fn parse(text: &str, size: u64) -> Option<RequestedRange> {
     };
 
     let byte_range = match range.split_once('-')? {
-        // A suffix range (`-500`) of an empty value is satisfiable. But no `Content-Range` can
-        // describe the result, so ignore the range.
+        // By the RFC, a suffix range (`-500`) of an empty value is satisfiable. But `Content-Range`
+        // cannot describe zero bytes, so ignore the range.
         ("", length) if size == 0 && parse_position(length)? > 0 => return None,
         ("", length) => size.saturating_sub(parse_position(length)?)..size,
         (first, "") => parse_position(first)?..size,

@@ -37,13 +37,13 @@ pub enum AccessedData {
     Document,
     /// The sink (a consumer of the change log) in the path.
     Sink,
-    /// Several resources that the URL does not name. The handler checks the [`Caller`]'s access to
-    /// each. A token that is limited to sinks is refused before the handler runs.
+    /// Several resources, which the URL does not name. The handler checks the [`Caller`]'s access
+    /// to each. A token that is limited to sinks is refused before the handler runs.
     CheckedByHandler,
 }
 
-/// Refuses a request for data outside the caller's permitted buckets and prefixes with a 403. A URL
-/// with an invalid bucket or key gets a 400 or 414.
+/// Fails with a 403 if the request accesses data outside the caller's permitted buckets and
+/// prefixes. A URL with an invalid bucket or key gets a 400 or 414.
 pub fn check_data_limits(
     caller: &Caller,
     need: Need,
@@ -147,8 +147,9 @@ pub(super) fn check_raw_access_in_path(
     check_raw_access(node, caller, need, &path::RESOURCE_PARAM.extract(uri)?)
 }
 
-/// Restricts raw key-value access to buckets that hold the deployed app's objects or a queue's
-/// jobs. Unrestricted access would let a device bypass the app's handler, or read delayed jobs.
+/// Requires additional rights for raw key-value access if the bucket holds the deployed app's
+/// objects or a queue's jobs. Without this check, a client device could bypass the app's handler,
+/// or read delayed jobs.
 pub fn check_raw_access(
     node: &Node,
     caller: &Caller,
@@ -161,9 +162,9 @@ pub fn check_raw_access(
     };
 
     let has_index = |index| state.schema(bucket.id).indexes.contains_key(index);
-    // A bucket holds objects if the app's manifest declares it, or if it has both indexes of an
-    // object bucket. The indexes identify the bucket even before this node has loaded the app, and
-    // after the app's removal.
+    // A bucket holds objects if the app's manifest declares it, or if it has the two indexes of an
+    // object bucket (`ALARMS_INDEX` and `due::FIELD`). The indexes identify the bucket even before
+    // this node has loaded the app, and after the app's removal.
     let holds_objects = || {
         let is_declared = node.app.running_package().is_some_and(|package| {
             package
@@ -178,8 +179,9 @@ pub fn check_raw_access(
         (Need::WriteValues, Kind::Strong) if !caller.may(Need::Data) && holds_objects() => {
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
-        // An object's stored value contains the results of other clients' method calls. A limited
-        // token may still read it, because that token was explicitly granted this bucket.
+        // Reads are restricted, because an object's stored value contains the results of other
+        // clients' method calls. A limited token is exempt, because that token was explicitly
+        // granted this bucket.
         (Need::ReadValues, Kind::Strong)
             if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() =>
         {

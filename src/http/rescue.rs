@@ -19,7 +19,7 @@ use ringfort_diagnostics::rescue::Rescue;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// The `Retry-After` of a refusal. It is long, so that a device tries another node instead of
+/// The `Retry-After` of a refusal. It is long, so that a client tries another node instead of
 /// waiting.
 const RESCUE_RETRY_AFTER_S: u32 = 30;
 /// Renders an error from the access middleware in the format of one route set.
@@ -39,7 +39,7 @@ type RouteWithRenderer = (&'static Route<Rescue>, RescueRefusalRenderer);
 struct RescueMiddleware {
     rescue: Rescue,
     entries: Arc<[RouteWithRenderer]>,
-    /// Renders the refusal for a browser that requests an unknown route.
+    /// Renders the error page that a browser gets for an unknown route.
     render_unknown_route: RescueRefusalRenderer,
 }
 

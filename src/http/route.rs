@@ -38,7 +38,7 @@ pub struct Route<S: 'static = Node> {
     /// Whether a request counts against the caller's write quota (bytes per hour).
     pub uses_write_quota: bool,
     /// Whether the request body is a file. The handler then limits the body's size and charges it
-    /// to the write quota. Such a request does not count against the node's limit on concurrent
+    /// to the write quota. A file upload does not count against the node's limit on concurrent
     /// requests.
     pub has_file_body: bool,
     /// A one-line description, which appears in the OpenAPI document.
@@ -132,8 +132,8 @@ impl<S: Clone + Send + Sync> Route<S> {
         }
     }
 
-    /// Exempts the route from the caller's write quota. Use it for routes whose writes are
-    /// short-lived.
+    /// Exempts the route from the caller's write quota. Use it for routes that store only
+    /// short-lived data, such as a device's online status.
     #[must_use]
     pub fn without_write_quota(self) -> Self {
         Self {
@@ -359,7 +359,7 @@ fn queue_action(path: &str) -> Option<&str> {
     (!name.is_empty()).then_some(action)
 }
 
-/// Returns the matching entry of [`DIRECT_PREFIXES`], if the path has the form
+/// Returns the matching prefix from [`DIRECT_PREFIXES`], if the path has the form
 /// `<prefix>BUCKET/KEY`.
 fn direct_prefix(path: &str) -> Option<&'static str> {
     let (prefix, allows_slashes) = DIRECT_PREFIXES

@@ -48,8 +48,8 @@ impl ServedRoutes {
             .map(|access_middleware| &access_middleware.node)
     }
 
-    /// Handles a request. This is not an `async fn`, because each nested `async fn` stores another
-    /// copy of the request in its future.
+    /// Handles a request. This is not an `async fn`, which would store another copy of the request
+    /// in its future and so make the future larger.
     pub fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
         if self.is_web_port
             && let Some(access_middleware) = &self.access_middleware

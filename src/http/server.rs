@@ -50,9 +50,9 @@ use ringfort_runtime::worker;
 /// How long a shutdown waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// The limit on unsent bytes that the kernel buffers for one connection (`TCP_NOTSENT_LOWAT`). The
-/// kernel may exceed it by one packet of up to 64 KiB. So 1,000 stalled readers hold at most 128
-/// MiB, compared with 4 GiB by default. A small send buffer would save memory too, but would slow
-/// fast readers.
+/// kernel may exceed it by one packet of up to 64 KiB. So 1,000 clients that have stopped reading
+/// hold at most 128 MiB, compared with 4 GiB without this limit. A small send buffer would save
+/// memory too, but would slow fast readers.
 const UNSENT_BYTES_MAX: u32 = 64 * 1024;
 /// The length of the kernel's queue of unaccepted connections. It is large enough to absorb a
 /// burst.
@@ -64,8 +64,9 @@ const H2_STREAMS_MAX: u32 = 128;
 /// accepts them. A normal client resets only a few.
 const H2_CLIENT_RESETS_MAX: usize = 16;
 /// A connection is closed after the server has reset this many HTTP/2 streams because of client
-/// errors. Late frames of a refused upload count as errors, so a healthy connection can reach
-/// hundreds over days. A high limit is safe: each reset costs an attacker as much as a request.
+/// errors. Late frames of a refused upload count as errors, so a healthy connection can accumulate
+/// hundreds of resets over days. A high limit is safe: each reset costs an attacker as much as a
+/// request.
 const H2_SERVER_RESETS_MAX: usize = 1024;
 /// The HTTP/2 flow-control window of one stream: the bytes that a client may send before the server
 /// reads them.
@@ -304,8 +305,8 @@ impl Listeners {
             ..server.clone()
         };
 
-        // Open the web port before the other listeners accept. A node that reports ready then
-        // serves the app's pages too.
+        // Open the web port before the other listeners accept. So by the time a readiness probe
+        // succeeds, the app's pages are served too.
         let web_port = WebPort::open(
             &server,
             &self.tcp_listeners,
@@ -370,8 +371,8 @@ impl Server {
             };
 
             match accept_result {
-                // A client that connected while this process was suspended has probably moved to
-                // another node, so drop the connection.
+                // This process has just resumed from a suspension. A client that connected in the
+                // meantime has probably moved to another node, so drop the connection.
                 Ok(_) if pulse::has_just_resumed() => {}
                 Ok((stream, address)) => {
                     let accepted_at = time::mono();
@@ -555,7 +556,9 @@ impl Server {
                             .headers_mut()
                             .insert(header::CONNECTION, HeaderValue::from_static("close"));
                     }
-                    // Hold writes back, so that the head and the body of an error arrive together.
+                    // If an HTTP/2 upload fails, send the head and the body of the error together.
+                    // On the head alone, curl would end its upload early and lose the body (see
+                    // `cork`).
                     if let Some(cork) = upload_cork
                         && !response.status().is_success()
                     {
@@ -604,8 +607,8 @@ fn connection_builder() -> auto::Builder<CorkingExecutor> {
         .http1()
         .timer(TokioTimer::new())
         // This timeout is only a backstop: the modules `lingering_close` and `connection` have
-        // stricter ones. It includes the keep-alive timeout, because hyper counts idle time between
-        // requests as time spent reading a head.
+        // stricter ones. The value includes the keep-alive timeout, because hyper counts idle time
+        // between requests as time spent reading a head.
         .header_read_timeout(KEEP_ALIVE_TIMEOUT + HEAD_READ_TIMEOUT)
         // Do not enable `pipeline_flush`. With that option, hyper 1.12 never sends the 400 or 431
         // for an unreadable head.

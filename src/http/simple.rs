@@ -39,8 +39,8 @@ pub fn take_request(buffer: &mut BytesMut) -> Option<Request> {
     take_request_with_any_path(buffer)
 }
 
-/// Like [`take_request`], for the web port (which serves the deployed app). There a `GET` may have
-/// any path.
+/// Like [`take_request`], but accepts a `GET` with any path. This is for the web port, which serves
+/// the deployed app.
 pub(super) fn take_web_port_request(buffer: &mut BytesMut) -> Option<Request> {
     if buffer.starts_with(b"GET /") {
         take_request_with_any_path(buffer)

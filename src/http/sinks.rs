@@ -68,8 +68,8 @@ pub fn parse_time_span(
         .transpose()?
         .map_or(default_from_ms, |from| from.first_ms);
 
-    // The default end is an hour ahead, because a node whose clock is fast may already be logging
-    // changes for the next hour.
+    // The default end is an hour ahead, because a node with a fast clock logs changes with future
+    // timestamps.
     let to_ms = to_ms.unwrap_or(now_ms.max(from_ms) + HOUR_MS);
     if from_ms > to_ms {
         return Err(

@@ -27,8 +27,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of every TLS connection: the record type of a handshake message.
 const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
-/// The size of a TLS record's header. rustls includes it in the record size limit, but clients
-/// count only the payload.
+/// The size of a TLS record's header. rustls counts the header towards its record size limit,
+/// whereas a client's limit covers only the payload.
 const RECORD_HEADER_BYTES: usize = 5;
 
 /// The HSTS header value, which tells a browser to use only TLS for a year.
@@ -64,9 +64,9 @@ struct ServerConfigs {
 
 impl ServerConfigs {
     /// Chooses the configuration for a client's cipher suites. Most clients prefer AES-256 with
-    /// SHA-384. For those clients the server's order applies, and selects AES-128 with SHA-256,
-    /// which processors compute in hardware. A client that prefers ChaCha20 lacks AES hardware, so
-    /// its own order applies.
+    /// SHA-384. For those clients the server's order applies. That order selects AES-128 with
+    /// SHA-256, because processors compute both in hardware. A client that prefers ChaCha20 lacks
+    /// AES hardware, so its own order applies.
     fn for_client(&self, offered_suites: &[CipherSuite]) -> Arc<ServerConfig> {
         let supported_suites = &self.with_client_preference.crypto_provider().cipher_suites;
         let preferred_suite = offered_suites.iter().find(|suite| {
@@ -186,7 +186,8 @@ fn build_server_configs(
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.max_fragment_size = fragment_bytes_max;
     config.ticketer = ring::Ticketer::new()?;
-    // One ticket is enough, because a device has one connection at a time.
+    // Each ticket resumes one connection. One is enough, because a client device has one connection
+    // at a time.
     config.send_tls13_tickets = 1;
 
     let with_client_preference = Arc::new(config.clone());

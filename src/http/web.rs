@@ -32,8 +32,8 @@ use ringfort_runtime::outcomes::Outcome;
 const HANDLER_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE";
 const READY_PATH: &str = "/_ringfort/ready";
 
-/// The `Content-Security-Policy` for the app's responses. Only requests to the web port carry this
-/// request extension.
+/// The `Content-Security-Policy` for the app's responses. It is passed to handlers as a request
+/// extension, and only on the web port.
 #[derive(Clone)]
 pub struct PageCsp(pub HeaderValue);
 
@@ -78,8 +78,9 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     }
 
     node.web.count_refusal();
-    // Record a 401 only for a non-browser client, such as a webhook sender whose target path is no
-    // longer public. For a browser, a 401 is the normal start of a sign-in.
+    // The outcome counters record server errors, and 401s that a non-browser client gets from a
+    // handler path. An example is a webhook sender whose target path is no longer public. For a
+    // browser, a 401 is the normal start of a sign-in.
     let is_api_client_unauthorized = problem.status == StatusCode::UNAUTHORIZED
         && is_handler_path(request.uri().path())
         && !is_shown_in_browser(request);

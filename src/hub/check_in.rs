@@ -1,7 +1,7 @@
 //! Periodically checks in with the vendor. A check-in sends a summary of the cluster's health,
-//! either to the vendor's monitoring server (the hub) or by mail. A cluster without a hub reads the
-//! vendor's release list instead. "The server" below means the hub or the release list. One machine
-//! checks in for the whole cluster.
+//! either to the vendor's monitoring server (the hub) or by mail. If no hub is configured, the
+//! cluster reads the vendor's release list to learn of new versions. "The server" below means the
+//! hub or the release list. One machine checks in for the whole cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ use ringfort_runtime::worker::{Wake, Worker};
 const TICK_INTERVAL: Duration = Duration::from_secs(2);
 /// A starting machine waits up to this long for its peers, so that it does not report them as down.
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// A change triggers a check-in with the server ahead of schedule, but at most this often.
+/// A change in `CheckInTriggers` causes a check-in with the server ahead of schedule, but at most
+/// this often.
 const SERVER_INTERVAL_MIN_MS: u64 = 60_000;
 /// A new alarm triggers a mail ahead of schedule, but at most this often.
 const MAIL_INTERVAL_MIN_MS: u64 = 3_600_000;
@@ -101,9 +102,9 @@ impl Hub {
         result.map_err(|error| NodeError::Unprocessable(format!("the check-in failed: {error}")))
     }
 
-    /// Fetches the vendor's current request for a diagnostics bundle, and its offers of new
-    /// versions. The check-in reports `installs_now: false`, so that the hub does not choose this
-    /// cluster as the canary (the first cluster to install a new version).
+    /// Checks in to fetch the vendor's offers of new versions, and any request for a diagnostics
+    /// bundle. The check-in reports `is_ready_to_install: false`, so that the hub does not choose
+    /// this cluster as the canary (the first cluster to install a new version).
     pub(crate) async fn refresh_from_vendor(
         &self,
         settings: &Settings,
@@ -120,8 +121,8 @@ impl Hub {
     }
 
     /// Fetches the offers that may be installed automatically in the update window (the configured
-    /// maintenance hours). The check-in reports `installs_now: true`. The hub then withholds any
-    /// version that a canary cluster is still testing.
+    /// maintenance hours). The check-in reports `is_ready_to_install: true`. The hub then withholds
+    /// any version that a canary cluster is still testing.
     pub(crate) async fn fetch_installable_offers(&self) -> Result<Vec<Offer>, CheckInError> {
         let settings = self.configuration.current();
         let details = CheckInDetails {
@@ -139,8 +140,8 @@ impl Hub {
     }
 
     /// Whether this machine is responsible for the cluster's check-ins. Normally that is the first
-    /// live member. A later member is responsible too while the check-ins of all earlier members
-    /// keep failing.
+    /// live member. A later member also checks in, but only while every live member before it has
+    /// the alarm `CheckInFailing`.
     fn is_responsible_machine(&self) -> bool {
         let live_members = self.cluster.live_members();
         let state = self.control.state();
@@ -196,7 +197,7 @@ impl Hub {
         }
 
         // The hub gets an early check-in after any change. The release list is read early only when
-        // the update window opens.
+        // the cluster becomes ready to install updates, as when its maintenance hours begin.
         let installs_now = triggers.details.is_ready_to_install;
         let (initial_delay_ms, has_changed) =
             match (&settings.hub.client, &settings.release_server) {
@@ -240,8 +241,9 @@ impl Hub {
         self.ledger.record_check_in(CheckInChannel::Server, &result);
 
         if let Ok(mut offers) = result {
-            // Drop the offers that this cluster has reported as skipped. The hub returns those only
-            // so that the console can display them. It has not approved them for installation here.
+            // Keep offers only if this cluster reported that it is ready to install, and drop those
+            // that it reported as skipped. The hub returns skipped offers only so that the console
+            // can display them. It has not approved them for installation here.
             offers.retain(|offer| installs_now && !skipped_offers.contains(&offer.id));
             self.spawn_automatic_actions(offers);
         }
@@ -430,8 +432,8 @@ impl Hub {
 }
 
 /// Whether the old and the new settings send check-ins to the same destinations in the same way. If
-/// not, the caller resets the schedules. After an admin fixes the settings, the next check-in then
-/// does not wait for a backoff.
+/// not, the caller resets the schedules. So once an admin has fixed the settings, the next check-in
+/// does not wait out the backoff from earlier failures.
 fn has_same_destinations(old_settings: &Settings, new_settings: &Settings) -> bool {
     (
         &old_settings.hub.client,

@@ -42,7 +42,8 @@ const FAILED_INTERVALS_BEFORE_ALARM: u32 = 4;
 #[serde(default)]
 pub struct LastCheckIn {
     pub(crate) machine: String,
-    /// The check-in destinations that this record applies to: the vendor's server and mail address.
+    /// The vendor's server and mail address at the time of this record. The record is reset if
+    /// either changes.
     #[serde(rename = "origin")]
     destinations: String,
     /// The time of the last attempt.
@@ -50,16 +51,16 @@ pub struct LastCheckIn {
     pub(crate) attempted_at_ms: Option<u64>,
     /// The time of the last success.
     pub(crate) succeeded_ms: Option<u64>,
-    /// The error of the last check-in with the server, or else the error of the last mail.
+    /// `server_failure` if it is set, or else `mail_failure`.
     pub(crate) failure: Option<String>,
-    /// The error of the last mail. A site (a customer's cluster) may check in both with the server
-    /// and by mail. The two errors are stored separately, so that a success on one channel does not
-    /// hide a failure on the other.
+    /// The error of the last check-in by mail. A site (a customer's cluster) may check in both by
+    /// HTTP and by mail. The two errors are stored separately, so that a success on one channel
+    /// does not hide a failure on the other.
     #[serde(skip)]
     pub(crate) mail_failure: Option<String>,
     #[serde(skip)]
     server_failure: Option<String>,
-    /// Why the bundle for the open request was not uploaded automatically.
+    /// Why the automatic answer to the vendor's open bundle request failed.
     pub(crate) upload_failure: Option<String>,
     /// The offers that were not installed: at most one Ringfort release and one app package.
     pub(crate) refusals: Vec<OfferRefusal>,
@@ -81,8 +82,9 @@ pub(crate) struct OfferRefusal {
     pub(crate) refused_at_ms: u64,
     #[serde(rename = "why")]
     pub(crate) reason: String,
-    /// Set if the offered file is valid, but only an admin may install it. The value is the app's
-    /// revision when that was decided. The decision applies only to that revision.
+    /// Set if the offered file is valid, but only an admin may install it. The value is the
+    /// deployed app's revision at the time of the refusal. The refusal lapses when the revision
+    /// changes.
     #[serde(rename = "needs_admin_at")]
     pub(crate) needs_admin_at_revision: Option<u64>,
 }
@@ -151,7 +153,8 @@ impl VendorLedger {
     }
 
     /// Applies a command at once on this machine, and on all other machines as soon as Raft commits
-    /// it. Returns the new request and offers, which must be announced to the admins.
+    /// it. Returns any bundle request and offers that the command added. They must be announced to
+    /// the admins.
     pub(crate) async fn apply(&self, command: HubCommand) -> Announcements {
         let state_before = self.state_with_uncommitted();
         let mut state_after = state_before.clone();
@@ -270,8 +273,8 @@ impl VendorLedger {
     }
 
     fn state_with_uncommitted(&self) -> HubState {
-        // Read the uncommitted commands before the replicated state. A command that is being
-        // committed right now is then in at least one of the two.
+        // Read the uncommitted commands before the replicated state. In the opposite order, a
+        // command that is committed between the two reads would be missing from both.
         let uncommitted_commands = self.uncommitted_commands.lock().clone();
         let mut state = HubState::clone(&self.control.state().sections.hub);
         for command in uncommitted_commands {

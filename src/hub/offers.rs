@@ -254,8 +254,9 @@ impl Hub {
         state.auto_install_blocker(now_ms)
     }
 
-    /// Whether an automatic installation may be attempted now. There is one attempt per check-in
-    /// interval, so that a hub that keeps changing its offers cannot cause endless downloads.
+    /// Whether an automatic installation may be attempted now. There is at most one attempt per
+    /// check-in interval, so that a hub that keeps changing its offers cannot cause endless
+    /// downloads.
     pub(crate) fn may_attempt_install(&self) -> bool {
         self.last_install_attempt_at
             .lock()
@@ -480,9 +481,10 @@ impl Hub {
         };
         let bytes = worker::run_blocking("downloading a package", download).await?;
 
-        // The review verifies the package and plans its deployment. Check the version once more
-        // afterwards. No other deployment can intervene after that check: the review records the
-        // app's revision, and the deployment fails if the revision has changed.
+        // The review verifies the package and plans its deployment. Another deployment may have
+        // happened since the first `check_is_upgrade`, so repeat that check after the review. A
+        // still later deployment is detected too: the plan records the app's revision, and `deploy`
+        // fails if the revision has changed.
         let review = Box::pin(
             self.deployments
                 .review_offer(bytes.into(), &offer.id.version),
@@ -504,9 +506,9 @@ impl Hub {
         )))
     }
 
-    /// Records a failure as a refusal of the offer, or clears the refusal after a success. The
-    /// refusal "only an admin may install this" is never cleared here. The success may have been
-    /// just an admin's check, which does not permit an automatic installation.
+    /// Records a failure as a refusal of the offer, or clears the refusal after a success. A
+    /// success does not clear the refusal "only an admin may install this". The admin may have run
+    /// only `OfferAction::Check`, which does not approve an automatic installation.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),

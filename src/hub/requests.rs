@@ -231,8 +231,8 @@ impl Hub {
     }
 
     /// Reports to the hub at once that a request was answered. Normally one designated machine
-    /// contacts the hub for the whole cluster. But if the cluster has no majority, that machine
-    /// does not learn of the decision, so this machine reports it directly.
+    /// contacts the hub for the whole cluster. But if the cluster has no majority, the designated
+    /// machine does not learn of the answer. So the machine that answered reports it directly.
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {

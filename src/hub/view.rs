@@ -83,8 +83,8 @@ pub struct OfferView {
     pub problem: Option<String>,
 }
 
-/// The bundle request and offers that wait for an admin. Collecting them needs no request to other
-/// machines, so any console page can show them.
+/// The bundle request and offers that wait for an admin. They are read from this machine's state,
+/// which is cheap enough to do for any console page.
 #[derive(Debug, Clone, Default)]
 pub struct PendingDecisions {
     /// Whether a request for a diagnostics bundle is open.

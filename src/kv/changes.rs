@@ -62,8 +62,8 @@ impl Keys {
                 Ok(object) => page.add(key, object.map(|object| object.context.clone())),
                 // A damaged key is skipped, because the key's other replicas report the same write.
                 Err(StoreError::Corrupt { .. }) => {}
-                // The cursor skips this unreadable change. Report a gap, so that the poller
-                // resynchronizes.
+                // The key cannot be read, but `next_cursor` is already past its change. Report a
+                // gap, so that the poller resynchronizes.
                 Err(_) => page.has_gap = true,
             }
         }

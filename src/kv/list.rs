@@ -28,8 +28,8 @@ pub mod walk;
 /// The largest value that a list shows beside its key.
 const SHORT_VALUE_BYTES_MAX: usize = 4096;
 
-/// A page ends early after this much time if it has skipped keys, such as deleted or expired ones.
-/// The limit is below the timeouts of common clients.
+/// If a list request has skipped any keys, such as deleted or expired ones, it returns a short page
+/// after this much time. The limit is below the timeouts of common clients.
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A page accepts no more values once their total size reaches this limit.
@@ -204,8 +204,9 @@ impl Keys {
         .await
     }
 
-    /// Like [`Self::visit_objects`], but first settles each strong (linearizable) key with a Paxos
-    /// proposal. A write that is in progress then cannot take effect after its key was visited.
+    /// Like [`Self::visit_objects`], but first runs a Paxos proposal on each strong (linearizable)
+    /// key. The proposal settles any write in progress, so that write cannot take effect after its
+    /// key was visited.
     pub async fn visit_settled_objects(
         &self,
         bucket: BucketId,

@@ -58,9 +58,9 @@ impl Keys {
         self.write_log_entry(log_target, bucket, change).await
     }
 
-    /// Writes the delivery progress record of one log segment. The write replaces the concurrent
-    /// records (siblings) in `replaced_context`, so the caller must have merged them into
-    /// `progress`.
+    /// Writes the delivery progress record of one log segment. The write replaces the stored
+    /// records that the causal context `replaced_context` covers. The caller must therefore have
+    /// merged those records into `progress`.
     pub async fn save_delivery_progress(
         &self,
         segment: Segment,

@@ -30,7 +30,7 @@ use ringfort_runtime::error::NodeError;
 pub(super) const OPTIONAL_QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether a patch changes strong fields. Fails if the patch mixes strong and merged fields. Also
-/// fails if it increments a merged field with a bound (`least` or `most`).
+/// fails if an increment of a merged field has a lower or upper bound (`least` or `most`).
 fn changes_strong_fields(
     patch: &Patch,
     strong_field_names: Option<&BTreeSet<String>>,
@@ -145,10 +145,10 @@ impl Keys {
                     .await
             }
             (Action::Delete, Some((_, strong_bucket))) => {
-                // Delete the merged fields first, because that delete can fail for many reasons,
-                // such as a full change log. Deleting the strong fields needs only a majority of
-                // the replicas. The read below checks beforehand that a majority is reachable, to
-                // avoid a half-deleted record.
+                // Avoid leaving the record half deleted. Deleting the strong fields needs only a
+                // majority of the replicas, so first check with a read that a majority is
+                // reachable. Then start with the merged fields, because their delete can fail for
+                // many more reasons, such as a full change log.
                 self.read_strong(&IndexKey::new(strong_bucket.id, key))
                     .await?;
                 let receipt = self
@@ -172,8 +172,8 @@ impl Keys {
     }
 
     /// Reads a record with its strong fields. If the strong fields cannot be read, returns the
-    /// merged fields and lists the strong fields as unavailable. If the record has no merged fields
-    /// either, returns the error.
+    /// merged fields and lists the strong fields as unavailable. If there are no merged fields to
+    /// return in that case, fails with the strong read's error.
     pub(super) async fn get_record(
         &self,
         view: &View,
@@ -309,8 +309,8 @@ impl Keys {
     }
 }
 
-/// If `error` refuses one edit of `patch`, replaces the edit's index with its field name, which the
-/// client can understand.
+/// If `error` identifies a refused edit of `patch` by its index, returns an error that names the
+/// edit's field instead. The index would mean nothing to the client.
 fn add_field_name(error: NodeError, patch: &Patch) -> NodeError {
     if let NodeError::Refused(Refusal::InvalidMapWrite {
         edit_index: Some(edit_index),

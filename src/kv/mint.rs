@@ -1,5 +1,5 @@
-//! Creates ("mints") every new version of a key. Single-node writes, coordinated writes, their
-//! retries with a higher timestamp, and imported rows all go through `Keys::mint`.
+//! Creates ("mints") every new version of a key. All of these go through `Keys::mint`: single-node
+//! writes, replicated writes, writes that are reapplied with a higher timestamp, and imported rows.
 //!
 //! - An *object* is the stored state of a key: its concurrent values (*siblings*) and its causal
 //!   history.
@@ -338,8 +338,8 @@ impl Keys {
     }
 
     /// Builds the object of a restored key, for the caller to merge into the key's replicas. The
-    /// object gets a new random actor (writer id), because its dots do not come from the
-    /// partition's counter.
+    /// object's dots do not come from the partition's counter, so they could collide with this
+    /// node's other dots. They therefore use a new random actor (writer id).
     pub(super) fn mint_restored(
         &self,
         key: &IndexKey,
@@ -411,8 +411,9 @@ impl Keys {
             .saturating_add_signed(offset_ms)
     }
 
-    /// Decides how long a record of a `map` bucket retains its *add notes*. An add note records a
-    /// counter increment that has an idempotency key, so that a retry counts only once.
+    /// Decides how long a value in a `map` bucket retains its *add notes*. An add note remembers a
+    /// counter increment that was sent with an idempotency key, so that a retried increment is not
+    /// counted twice.
     fn add_note_policy(&self, view: &View, key: &IndexKey) -> AddNotePolicy {
         let Some(bucket_info) = view.bucket_info(key.bucket()) else {
             return AddNotePolicy::NoNotes;
@@ -421,8 +422,9 @@ impl Keys {
             return AddNotePolicy::NoNotes;
         }
 
-        // An owner (replica) is stable if it has been up since this time. Such an owner has had
-        // time to replicate any write that only it held.
+        // An owner (replica) that was unreachable may still deliver a duplicate of an increment, so
+        // the notes must then be kept longer. An owner that has been up since this cutoff is
+        // stable: it has had time to replicate all its writes.
         let stable_cutoff_ms = MonotonicTime::now()
             .as_millis()
             .saturating_sub(time::millis(IDEMPOTENCY_KEY_TTL));
@@ -456,7 +458,7 @@ pub fn op_expiry_clock() -> DedupClock {
     }
 }
 
-/// Returns the stored object and the dot of the write that `update` repeats.
+/// For a retried `update`, returns a copy of the stored object and the earlier attempt's dot.
 fn earlier_write(stored_object: &Object, update: &Update) -> Option<(Arc<Object>, Dot)> {
     let earlier_op = stored_object
         .dedup_records

@@ -30,8 +30,8 @@ use ringfort_runtime::worker;
 /// them until its version is logged.
 pub(crate) const UNLOGGED_WRITE_PERMITS: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
-/// The delays before each retry of a write while the key's outbox is full. Earlier writers empty
-/// the outbox within a few disk syncs.
+/// The delays before each retry of a write while the key's outbox is full. They are short, because
+/// moving the earlier versions to the change log takes only a few disk syncs.
 const RETRY_DELAYS_MS: [u64; 7] = [10, 20, 50, 100, 250, 500, 1000];
 
 impl Keys {

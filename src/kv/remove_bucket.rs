@@ -13,8 +13,8 @@ impl Keys {
     /// Removes a bucket with all its data, and cancels any unfinished restore of the bucket.
     /// Refuses to remove a bucket that the deployed app declares.
     ///
-    /// The caller passes the app's buckets as `app_buckets`, because the cluster's replicated state
-    /// does not list them before data format level 4.
+    /// The caller passes the app's buckets as `app_buckets`. The cluster's replicated state lists
+    /// them only once the cluster uses version 4 of the data formats (format level 4).
     pub async fn remove_bucket(
         &self,
         caller: &Caller,
@@ -37,7 +37,7 @@ impl Keys {
                     )
                     .await?;
             }
-            // The restore has not created the bucket yet.
+            // A restore is about to create this bucket. Only the restore needs to be cancelled.
             Err(NodeError::Restoring { .. }) => {}
             Err(error) => return Err(error),
         }

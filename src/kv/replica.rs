@@ -141,7 +141,8 @@ impl Replica {
             .journal()
             .batch_submissions(|| merges.into_iter().map(start_merge).collect());
 
-        // Await the newest record first, so that the task wakes only once.
+        // Await the newest journal record first. Once it is durable, so are the earlier records,
+        // and the task wakes only once.
         for result in results.iter_mut().rev() {
             if let Some(pending) = result
                 .as_mut()
@@ -153,8 +154,8 @@ impl Replica {
             }
         }
 
-        // During the wait, new owners may have copied the partition from this node without this
-        // object. The merge must then not count towards a quorum of the old owners.
+        // The partition may have moved during the wait, and the new owners' copy may lack the
+        // merged object. In that case, do not acknowledge the merge under the old epoch.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let to_merge_result = |result| match result {
@@ -186,8 +187,9 @@ impl Replica {
             .map_err(|_damaged| MergeResult::Refused)?;
         object.convert_dedup_expiry(sent_ms, now.as_millis());
 
-        // The stored operation ids, which deduplicate retries, now expire by this node's clock. An
-        // object without such ids is unchanged, so the store can reuse the sender's encoding.
+        // The call above converted the expiry times of the object's deduplication records to this
+        // node's clock. An object without such records is unchanged, so the store can reuse the
+        // sender's encoding.
         let encoded_object = object.dedup_records.is_empty().then_some(&merge.object);
         match self
             .store

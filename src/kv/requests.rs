@@ -201,9 +201,9 @@ impl Keys {
         Ok(owners)
     }
 
-    /// Writes one key of exactly this bucket. A record of a `map` bucket stores its strong fields
-    /// in a separate bucket. One call therefore writes either the strong fields or the other
-    /// fields, never both.
+    /// Writes one key of `bucket`. A record (a value in a `map` bucket) stores its strong fields in
+    /// a separate bucket. One call therefore writes either the strong fields or the other fields,
+    /// never both.
     pub(super) async fn put_into_bucket(
         &self,
         view: &View,
@@ -389,8 +389,8 @@ impl Keys {
         Ok(())
     }
 
-    /// Reads a strong key, and converts its value to an [`Object`], as other bucket kinds return
-    /// it.
+    /// Reads a strong key, and converts its value to an [`Object`], the type that reads of other
+    /// keys return.
     pub(super) async fn read_strong(
         &self,
         key: &IndexKey,
@@ -534,9 +534,9 @@ impl Keys {
 
         let local_node = self.local_node();
         let is_sole_owner = self.is_sole_owner(assignment);
-        // A patch without an idempotency key must not be retried. A frequently written record may
-        // drop the operation id before the retry arrives, and a counter increment would then count
-        // twice.
+        // A patch without an idempotency key must not be retried. A retry is recognized by its
+        // operation id, but a frequently written key may forget that id before the retry arrives. A
+        // counter increment would then be applied twice.
         let must_not_repeat = matches!(request.update.action, Action::Patch(_))
             && !request.update.has_idempotency_key;
 
@@ -584,8 +584,8 @@ impl Keys {
             match self.write_locally(&request).await {
                 Ok(local_write) => self.finish_write(request, local_write).await,
                 Err(NodeError::Corrupt { .. }) if has_other_owner() => {
-                    // The local copy is corrupt, so forward the write. Forwarding may try several
-                    // owners, so restore the deduplication record that was disabled above.
+                    // The local copy is corrupt, so forward the write. Forwarding may send it to
+                    // several owners, so it needs deduplication. Undo `mark_as_never_repeated`.
                     request.update.dedup_until_ms = dedup_until_ms;
                     Box::pin(self.forward_write(&request)).await
                 }
@@ -834,7 +834,8 @@ impl Keys {
     ) -> bool {
         match reference {
             Some(reference) if object.context.includes(&reference.context) => true,
-            // A missing strong key has no history, so `object` may predate the key's deletion.
+            // The key was absent. A strong key keeps no history while absent, so `object` could be
+            // from before a deletion.
             None => !self.is_strong(key),
             Some(reference) => {
                 self.is_strong(key)
@@ -848,7 +849,7 @@ impl Keys {
         }
     }
 
-    /// Wraps an object as the result of a read. If the object is a record, all its strong fields
+    /// Wraps an object as the result of a read. For a value in a `map` bucket, all strong fields
     /// are listed as unavailable, because they are stored in another bucket.
     pub fn to_read_value(&self, key: &IndexKey, object: Arc<Object>) -> ReadValue {
         let encode = |context| token::encode(&self.0.context_secret, key, context);
@@ -914,9 +915,9 @@ fn check_requested_quorum(
         });
     }
 
-    // If the cluster has fewer nodes than `replica_count`, every node is an owner, and the
-    // configured size shrinks to a majority of them. A higher requested size does not shrink, so it
-    // can exceed `owner_count`.
+    // A small cluster may have fewer owners than `replica_count`. The configured quorum size is
+    // then reduced to a majority of the owners. A higher size that the client requests is not
+    // reduced, so refuse it if it exceeds `owner_count`.
     if requested > configured && usize::from(requested) > owner_count {
         return Err(NodeError::QuorumTooLarge {
             wanted: requested,

@@ -31,14 +31,14 @@ use ringfort_store::partition::PendingCommit;
 /// An import limits the total size of its unfinished rows, its *bytes in flight*. Each row counts
 /// as the size of its value plus this overhead.
 const ROW_OVERHEAD_BYTES: usize = 1024;
-/// The overhead of a row that is written by its own async task. This higher value limits an import
-/// to 512 such rows in flight, which leaves capacity for client requests.
+/// Replaces `ROW_OVERHEAD_BYTES` for a row that is written by its own async task. This higher value
+/// limits an import to 512 such rows in flight, which leaves capacity for client requests.
 const TASK_ROW_OVERHEAD_BYTES: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
 /// The delay between two attempts to write a row.
 const ROW_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Expiry times that differ by at most this much count as equal, because a row's TTL starts only
-/// when the row is written.
+/// A row's expiry time counts as equal to the stored one if they differ by at most this much. An
+/// exact match is unlikely, because a row has a TTL that starts only when it is written.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
 /// How long to retry a row of [`Keys::put_merged_row`]. Such a row may be dozens of MiB in size.
 const MERGED_ROW_TIMEOUT: Duration = Duration::from_secs(60);
@@ -311,8 +311,8 @@ impl Keys {
 
     /// Implements [`Self::put_row`] if this node is not the key's sole owner.
     fn replicate_row(&self, request: WriteRequest, on_existing: ExistingValuePolicy) -> RowWrite {
-        // With `Replace`, a row that differs from the local value must be written in any case. The
-        // other owners then need not be read.
+        // With `Replace`, a row that differs from this node's copy must be written, whatever the
+        // other owners hold. A local comparison can therefore save a quorum read.
         let may_compare_locally =
             on_existing == ExistingValuePolicy::Replace && self.owns(&request.key);
         let compare = |local_object: Option<&Object>| {
@@ -523,9 +523,9 @@ impl Keys {
             }
         };
 
-        // Start the retry deadline now rather than at the first attempt, because the importer may
-        // notice a failure long after that attempt. All attempts share one operation id, so that
-        // the row is applied only once.
+        // The importing thread may already have made a first attempt, and noticed its failure only
+        // much later. So measure the retry deadline from now. All attempts share one operation id,
+        // so that the row is applied only once.
         let deadline = MonotonicTime::now() + OPERATION_BUDGET;
         let update = Update {
             dedup_until_ms: Some(deadline.as_millis()),
@@ -585,6 +585,6 @@ pub enum ExistingValuePolicy {
     /// clients.
     Keep,
     /// Adds the new value as a sibling (a concurrent value), unless the key already has that value.
-    /// This policy imports values that were siblings in the source data.
+    /// Use this policy for values that were siblings in the source data.
     AddSibling,
 }

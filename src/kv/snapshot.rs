@@ -1,15 +1,16 @@
 //! Takes consistent snapshots of the whole cluster. A snapshot holds the data that would remain if
 //! all nodes lost power at the same moment (ADR 43 in `docs/internals/adr`).
 //!
-//! 1. Each node stops acknowledging writes, and freezes its durable data.
+//! 1. Each node pauses (stops acknowledging writes), and freezes a view of its durable data.
 //! 2. Once the nodes have responded, the coordinator (the node that takes the snapshot) lets them
 //!    resume. The snapshot includes only the nodes that were still paused at that point.
 //! 3. A read of the snapshot merges the frozen data of a read quorum. It uses the partition owners
 //!    from the time of the snapshot.
 //!
 //! The snapshot is consistent: if it contains a write B, it also contains every write A that
-//! completed before B began. B began before step 2, so A completed before step 2. Some node of the
-//! read quorum therefore acknowledged A before pausing, and has A in its frozen data.
+//! completed before B began. B is in the frozen data, so B began before step 2. Hence A completed
+//! before step 2, while no node had resumed. A's write quorum overlaps the read quorum, so some
+//! node of the read quorum acknowledged A before pausing. That node has A in its frozen data.
 
 pub(crate) mod local;
 
@@ -53,8 +54,8 @@ pub struct Snapshot {
 }
 
 /// Whether two states of the cluster's configuration have the same partition layout, buckets and
-/// deployed app. If so, either state is valid for reading and restoring data that was frozen
-/// between them.
+/// deployed app. If so, a snapshot that was taken between `before` and `after` can be read and
+/// restored with either state.
 fn is_same_configuration(before: &State, after: &State) -> bool {
     before.layout.version == after.layout.version
         && before.buckets == after.buckets

@@ -62,8 +62,9 @@ use ringfort_store::partition::open::DiskStore;
 
 /// How long a request waits while no majority of the owners is reachable.
 const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a majority that is reachable but slow. The limit is a little
-/// shorter than the timeout of a forwarding node, so that such a node still gets the result.
+/// How long a request waits for a majority that is reachable but slow. Another node that forwarded
+/// the request waits for `OPERATION_BUDGET`. This limit is a little shorter, so that the result
+/// still reaches that node.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
 /// The maximum total size of the large values that a node proposes concurrently. Beyond it, the
 /// proposals would slow each other down until all of them time out.
@@ -78,9 +79,9 @@ const CONTENTION_TTL: Duration = Duration::from_secs(1);
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// How often a waiting request checks that its owners are still reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The delay before an uncertain single-round read is retried. Uncertainty usually means that a
-/// write is in progress. The retry avoids falling back to a proposal, which would preempt that
-/// write.
+/// The delay before `fast_read` is retried after it could not prove that a value is chosen. That
+/// usually means that a write is in progress. The retry avoids falling back to a proposal, which
+/// would preempt that write.
 const UNCERTAIN_READ_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Reads and writes strong keys, and votes on them as an owner.
@@ -91,7 +92,7 @@ pub struct Strong {
     acceptor: Arc<Acceptor>,
     batcher: VoteBatcher,
     promises: Arc<PromiseCache>,
-    /// The sender of the proposer queue of each key that has pending requests on this node.
+    /// For each key with pending requests on this node, the channel to the key's proposer queue.
     proposer_queues: Mutex<HashMap<IndexKey, mpsc::Sender<ProposerMessage>>>,
     /// For each contended key, the time until which its requests are forwarded to
     /// [`Self::remote_first_owner`].
@@ -180,9 +181,9 @@ impl Strong {
     }
 
     /// Like [`Self::read_settled`], but uses a single-round read if this node is an owner and made
-    /// the key's last proposal. That is safe for two reasons. Any other node must run a prepare
-    /// round before it proposes. And this node's own proposals are visible in its replica or in its
-    /// cache of promises.
+    /// the key's last proposal. Such a read cannot miss a proposal in flight. Another node's
+    /// proposal must start with a prepare round, which the read would see. This node's own
+    /// proposals are visible in its replica or in its cache of promises.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -292,9 +293,10 @@ impl Strong {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
 
-        // Cache the promise only if this node is an owner and is ready to serve. Only then does it
-        // know the timestamps of purged tombstones. The ballot must exceed those timestamps, or a
-        // retry could not determine the outcome of the first attempt.
+        // Cache the promise only if this node is an owner and is ready to serve. Only then does the
+        // node know the timestamps of the partition's purged tombstones. The first write's ballot
+        // must exceed those timestamps, or a retry of that write could not determine whether it
+        // took effect.
         let is_owner = view.bucket_info(key.bucket()).is_some_and(|bucket_info| {
             assignment.is_owner(self.cluster.identity.node, bucket_info.replication)
         });
@@ -328,9 +330,9 @@ impl Strong {
 
     /// Returns a key's outbox: the chosen versions that may not be in the change log yet.
     pub async fn read_outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
-        // Include this node's replica in the read, to decide any proposal that it has accepted. An
-        // owner calls this function after finding versions in its own replica's outbox. Those
-        // versions stay there until their proposal is decided.
+        // An owner calls this function after finding versions in its own replica's outbox. They may
+        // belong to an undecided proposal, and stay there until it is decided. So include this
+        // node's replica in the read, which forces that decision.
         let local_owner = self.read_local(key).map(|_| self.cluster.identity.node);
         match self.fast_read(key, local_owner.as_slice()).await? {
             ReadVerdict::Chosen(object) => Ok(Cell::from_object(object.as_deref()).state.outbox.0),
@@ -520,8 +522,8 @@ impl Strong {
             Err(read_error) if quorums.read_quorum.owners == [self.cluster.identity.node] => {
                 read_error.into()
             }
-            // The request failed, so report fewer responses than needed. `reachable_count` may be
-            // higher, because a reachable owner may have refused.
+            // `reachable_count` only estimates the responses, because a reachable owner may have
+            // refused. Cap it, so that the error never reports enough responses for a quorum.
             Ok(_) | Err(_) => NodeError::TooFewOwners {
                 answered: reachable_count.min(needed_count.saturating_sub(1)),
                 need: needed_count,
@@ -612,8 +614,9 @@ impl Strong {
             return Response::Refused(RefusalReason::Unavailable);
         };
 
-        // If this process was just suspended or stalled, the sender has given up, and its client
-        // may have written again. A queue operation also needs the cluster's shared time.
+        // Refuse if this process was just suspended or stalled: the sender has given up, and this
+        // old request could overwrite a newer write. Also refuse a job queue operation while this
+        // node lacks the cluster's shared time.
         if pulse::has_just_resumed() || lacks_cluster_time {
             return Response::Refused(RefusalReason::Unavailable);
         }

@@ -9,7 +9,8 @@ use crate::page::{Page, Section};
 
 /// A query is truncated to this many characters. The limit leaves room for a pasted error message.
 pub const QUERY_CHARS_MAX: usize = 100;
-/// A query is truncated to this many words. Each word costs at most one scan of the manual.
+/// A query is truncated to this many words. This bounds the work, because each word can take a scan
+/// of the whole manual.
 const QUERY_WORDS_MAX: usize = 8;
 /// Common words that are dropped from a query, because people type whole sentences.
 const STOP_WORDS: [&str; 12] = [
@@ -20,9 +21,9 @@ const HITS_MAX: usize = 30;
 /// At most this many occurrences of a word add to a section's score, so that long sections do not
 /// always win.
 const OCCURRENCES_MAX: usize = 4;
-/// The extra score for each query word in a section's heading or in its page's title. Each word
-/// also earns this bonus if the section contains the whole query as a phrase. The bonus outweighs
-/// any number of occurrences.
+/// The bonus that a query word earns for each of these: it is in the section's heading, it is in
+/// the page's title, or the section contains the whole multi-word query as a phrase. One bonus
+/// outweighs any number of occurrences of the word.
 const SCORE_BONUS: usize = 2 * OCCURRENCES_MAX;
 /// Approximately how many bytes of context an excerpt shows before the first match.
 const EXCERPT_LEAD_BYTES: usize = 60;

@@ -1,7 +1,8 @@
-//! Sends a node's HTTP requests to other servers. Users configure the URLs, but must not gain
-//! access to this machine's network through them (server-side request forgery). Requests are
-//! therefore limited to loopback and to the hosts in the configured allowlist `may_call`. Only
-//! scheduled imports and release downloads follow redirects.
+//! Sends a node's HTTP requests to other servers. Users configure the URLs, and must not be able to
+//! use them to reach other hosts on this machine's network (server-side request forgery). Their
+//! requests are therefore limited to loopback and to the hosts in the configured allowlist
+//! `may_call`. A URL from an admin is exempt from the allowlist. Only scheduled imports and release
+//! downloads follow redirects.
 
 mod pinned;
 pub mod proxy_error;
@@ -323,8 +324,8 @@ impl Endpoint {
             .map_err(|error| self.io_error(error))
     }
 
-    /// Opens the TCP connection. With a proxy, the connection is a tunnel to the server for HTTPS,
-    /// and ends at the proxy for plain HTTP.
+    /// Opens the TCP connection. With a proxy, an HTTPS connection is tunnelled to the server,
+    /// while a plain HTTP connection ends at the proxy.
     pub async fn connect_tcp(&self) -> Result<TcpStream, ConnectError> {
         if let Some(proxy) = &self.proxy {
             let addresses = resolve::resolve(proxy.host.trim_matches(['[', ']']), proxy.port).await;
@@ -486,7 +487,7 @@ impl Endpoint {
 
         let mut body_start = Vec::new();
         // Read to the end even when `body_start` is full. The server may stream progress output
-        // until it has finished its work.
+        // while it works, so only the end of the body shows that it has finished.
         while let Some(chunk) = response.next_chunk().await? {
             body_start.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - body_start.len()));
         }

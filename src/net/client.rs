@@ -151,7 +151,8 @@ impl Response {
     }
 
     /// Like [`Self::next_chunk_strict`], but for an undelimited body, a broken connection counts as
-    /// the end of the body. Many servers close without a TLS `close_notify`.
+    /// the end of the body. The reason is that many servers close without a TLS `close_notify`,
+    /// which looks like a broken connection.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         match self.next_chunk_strict().await {
             Err(_) if !self.is_delimited() => Ok(None),

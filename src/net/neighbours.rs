@@ -18,7 +18,8 @@ pub fn is_unassigned(address: IpAddr) -> bool {
         && is_unanswered(&read_table(), address.to_canonical())
 }
 
-/// Returns an empty string if the table cannot be read. No address then counts as unassigned.
+/// Reads the ARP table, or returns an empty string if that fails. No address then counts as
+/// unassigned.
 fn read_table() -> String {
     let mut table = String::new();
     let result = File::open(ARP_TABLE_PATH)

@@ -1,8 +1,8 @@
-//! The transport between the nodes of a cluster. It has one listener, and dials one connection to
-//! each known node for each *lane*. A lane is a class of traffic: gossip, Raft control, requests or
-//! bulk data. A node sends requests on the connections that it dialled, and each response returns
-//! on the same connection. Unknown nodes are refused. A caller without a certificate (a *guest*)
-//! can only request to join, through [`Inbox::on_join_request`].
+//! The transport between the nodes of a cluster. It has one listener. To each known node, it dials
+//! one connection per *lane*. A lane is a class of traffic: gossip, Raft control, requests or bulk
+//! data. A node sends requests on the connections that it dialled, and each response returns on the
+//! same connection. Unknown nodes are refused. A caller without a certificate (a *guest*) can only
+//! request to join, through [`Inbox::on_join_request`].
 //!
 //! The transport never retries or stores a message. It drops what it cannot send and reports that
 //! to the caller. Queues are bounded: a full gossip queue drops its oldest message, and the other
@@ -61,7 +61,7 @@ mod tests;
 /// The timeout of the handshake. For a join request or a crash report, it also covers the request
 /// and the response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit on concurrent join requests, each of which costs a Raft command.
+/// The limit on concurrent join requests, because each request causes a Raft command.
 const JOIN_REQUESTS_MAX: usize = 8;
 /// If two processes have the same node id, only the newer process is admitted. The older process is
 /// admitted again once the newer one has been silent for this long. The timeout exceeds the
@@ -122,16 +122,16 @@ pub trait Inbox: Send + Sync + 'static {
     /// node. The certificate itself has already been verified.
     fn is_key_trusted(&self, certificates: &PresentedCertificates) -> bool;
 
-    /// Whether a node that is missing from the local member list may use the control lane. The
-    /// member list may be stale, and its updates arrive on the control lane. Returns false for a
-    /// removed node that is no longer a Raft voter.
+    /// Whether a node that is missing from the local member list may use the control lane. Such a
+    /// node may be a new member, and this node can learn that only through the control lane.
+    /// Returns false for a removed node that is no longer a Raft voter.
     fn may_use_control_lane(&self, node: NodeId) -> bool;
 
     /// Handles the discovery that two machines have the same node id, possibly this node's id.
     fn on_duplicate_node(&self, duplicate: DuplicateNode);
 
-    /// If the node was removed from the cluster, returns the text of its permanent refusal. Returns
-    /// `None` if the node may be admitted later.
+    /// If the node was removed from the cluster, returns the message with which the node is
+    /// permanently refused. Returns `None` if the node may be admitted later.
     fn removal_reason(&self, _node: NodeId) -> Option<String> {
         None
     }
@@ -247,8 +247,8 @@ struct Peer {
     /// lane.
     is_member: AtomicBool,
     addresses: Mutex<Vec<String>>,
-    /// An address to dial first. It comes from [`Peers::add_address_hint`], or from a dial to
-    /// another node that reached this peer instead.
+    /// An address to dial first. It comes from [`Peers::add_address_hint`], or from a dial that was
+    /// meant for another node but reached this peer.
     address_hint: Mutex<Option<String>>,
     outbound: PerLane<OutgoingLane>,
     inbound: PerLane<IncomingLane>,
@@ -459,7 +459,8 @@ impl Peers {
             .map(|received_at| received_at.elapsed())
     }
 
-    /// Whether dialling a peer has failed on this lane, so that calls are refused.
+    /// Whether calls to `node` on this lane are refused, because dialling has failed or the node is
+    /// unknown.
     pub fn is_down(&self, node: NodeId, lane: Lane) -> bool {
         self.0
             .peer(node)
@@ -592,9 +593,10 @@ impl Shared {
         let Some(peer) = self.peer(node) else { return };
         let previous_hint = peer.address_hint.lock().replace(address);
 
-        // Redial only if the peer had no hint yet. Otherwise two peers that swapped addresses could
-        // cause a busy loop. A dial for A reaches B and adds a hint for B, and vice versa. If both
-        // peers refuse, each dial would immediately trigger the next.
+        // Redial only if the peer had no hint yet. Redialling at every hint could cause a busy loop
+        // after peers A and B have swapped addresses. A dial for A reaches B and adds a hint for B,
+        // and vice versa. If both peers also refuse this node at their new addresses, each dial
+        // would immediately trigger the next.
         if previous_hint.is_none() {
             peer.redial_down_lanes();
         }

@@ -80,9 +80,9 @@ pub fn dns_servers() -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Looks up a name in the hosts file. The DNS library (Hickory) reads that file too, but is not
-/// sufficient for two reasons. Its resolver still queries DNS for an address family that the file
-/// lacks. The resolver also cannot be created without a configured DNS server.
+/// Looks up a name in the hosts file. Hickory's resolver reads that file too, but has two
+/// drawbacks. It still queries DNS if the file lists the name for only one of IPv4 and IPv6. And it
+/// cannot be created without a configured DNS server.
 fn lookup_in_hosts(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
     let Ok(name) = Name::from_utf8(name) else {
         return Vec::new();

@@ -130,8 +130,9 @@ pub(super) fn spawn_handler(lane: Lane, task: impl Future<Output = ()> + Send + 
     spawn_for_lane(lane, tasks::track_short_lived("answer to a peer", task));
 }
 
-/// Spawns a task for `lane`. Only the tasks of `Lane::Requests` share the run queue of client
-/// requests. Gossip and Raft messages must not wait behind client requests.
+/// Spawns a task for `lane`. Tasks of `Lane::Requests` share the run queue of client requests. The
+/// other lanes bypass that queue, because gossip and Raft messages must not wait behind client
+/// requests.
 fn spawn_for_lane(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
     match lane {
         Lane::Requests => tasks::request_queue::spawn(task),

@@ -75,8 +75,8 @@ impl PeerTls {
             chain_verifier: chain_verifier(roots)?,
         });
 
-        // Include the authority's certificate, because a joining machine knows only the authority's
-        // fingerprint.
+        // Include the authority's certificate. A joining machine needs it to verify the chain, but
+        // knows only its fingerprint.
         let chain = [
             vec![local_certificate, authority],
             certificates_after_first(&identity.certificate_pem)?,
@@ -204,8 +204,8 @@ struct WrongNodeError(NodeId);
 #[error("another authority")]
 struct UnknownAuthorityError;
 
-/// Whether a dial failed because the server's certificate has an unknown issuer, although it names
-/// this cluster.
+/// Whether a dial failed because the server's certificate names this cluster but has an unknown
+/// issuer.
 pub(super) fn is_unknown_authority(error: &io::Error) -> bool {
     match tls_error(error) {
         Some(Error::InvalidCertificate(CertificateError::Other(OtherError(inner_error)))) => {
@@ -247,7 +247,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 fn configure_client(mut client_config: ClientConfig) -> ClientConfig {
     client_config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
     client_config.resumption = Resumption::disabled();
-    // Do not reveal to the network which node is dialled.
+    // SNI is sent unencrypted, and would reveal which node is dialled.
     client_config.enable_sni = false;
     client_config
 }

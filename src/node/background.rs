@@ -112,7 +112,7 @@ pub fn start_service_workers(node: &Node) {
 }
 
 /// Starts a worker of `subsystem`. `P` is the type of the state that the worker carries from one
-/// round to the next. If the subsystem has several workers, `P` selects one of them.
+/// call of `work` to the next. If the subsystem has several workers, `P` selects one of them.
 fn spawn<P: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<P>>) {
     fn worker_name<P: Default + Send, W: Worker<P>>(_: &W) -> &'static str {
         W::NAME

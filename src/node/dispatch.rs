@@ -15,7 +15,7 @@ use ringfort_runtime::cluster::queries::json_response;
 
 pub(crate) mod inbox;
 
-/// Whether this kind of request may cover several partitions. Its frame then need not name a
+/// Whether this kind of request may cover several partitions. Any other data request must name its
 /// partition.
 fn spans_partitions(request: &Request) -> bool {
     matches!(
@@ -61,7 +61,7 @@ fn is_for_handoff(request: &Request) -> bool {
     )
 }
 
-/// The deadline for handling a request. It allows the sender's remaining time, but at most
+/// The deadline for handling a request: now plus the sender's remaining timeout, which is capped at
 /// [`OPERATION_BUDGET`].
 fn request_deadline(frame: &RequestFrame) -> MonotonicTime {
     MonotonicTime::now() + Duration::from_millis(frame.time_left_ms).min(OPERATION_BUDGET)
@@ -111,9 +111,9 @@ impl Node {
             Ok(frame) => {
                 self.cluster.observe_log_timestamp(frame.log_stamp);
 
-                // The purge floor is the watermark up to which tombstones were purged. Read it
-                // before any data, so that the response's floor is never newer than the response's
-                // data.
+                // The purge floor is the watermark up to which tombstones were purged. The response
+                // states the floor under which its data was read. Read the floor before the data,
+                // so that a concurrent purge cannot make the stated floor too high.
                 let partition = frame.partition();
                 let purge_floor = partition.map_or(0, |partition| {
                     self.raise_and_get_purge_floor(partition, &frame)
@@ -182,8 +182,8 @@ impl Node {
     }
 
     /// Returns this node's purge floor (the watermark of tombstone purging) for a partition. If the
-    /// request reads objects, first raises the floor to the sender's floor. The sender would
-    /// discard objects that were read under a lower floor.
+    /// request reads objects, first raises the floor to the sender's floor. The sender discards
+    /// objects that were read under a floor lower than its own.
     fn raise_and_get_purge_floor(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
         if matches!(
             frame.request,

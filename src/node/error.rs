@@ -64,8 +64,8 @@ pub enum NodeOpenError {
         address: SocketAddr,
         source: std::io::Error,
     },
-    /// The marks file could not be opened. It holds this node's progress markers for its
-    /// partitions.
+    /// The marks file could not be opened. It stores this node's replication progress for each
+    /// partition.
     #[error(transparent)]
     MarksFile(#[from] MarksError),
     /// The first Raft command of a new cluster failed.

@@ -168,7 +168,7 @@ pub struct NodeSubsystems {
     /// Replicates buckets to another cluster.
     pub second_site: Arc<SiteService>,
     pub indexes: Arc<Indexes>,
-    /// Provides named locks for client programs. The holder of a lock can save state with it.
+    /// Provides named locks for client programs. Each lock can store state that its holder saves.
     pub registers: Arc<Registers>,
     pub files: Arc<Files>,
     pub cache: Arc<Cache>,
@@ -247,10 +247,10 @@ pub struct NodeSubsystems {
     pub trends: Arc<Trends>,
     /// Computes the overall health of the cluster.
     pub health_assessor: Arc<HealthAssessor>,
-    /// Registers (pins) this node's public key with the cluster, and rotates the certificate
+    /// Registers this node's public key with the cluster (key pinning), and rotates the certificate
     /// authority.
     pub trust: Arc<TrustService>,
-    /// Lists and tests the outbound addresses that the cluster's machines may connect to.
+    /// Lists the addresses to which the cluster's machines may connect, and tests them.
     pub outbound_addresses: Arc<Contacts>,
     pub single_sign_on: Arc<SignOn>,
     pub syslog: Arc<Syslog>,

@@ -21,8 +21,8 @@ use ringfort_runtime::error::NodeError;
 
 /// The delay between attempts to advance the migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The migration stops waiting for a member that has been down for this long. It also stops waiting
-/// for a member that has been up for this long but has not announced its release.
+/// The migration waits for each member to announce which release it runs. It stops waiting once the
+/// member has been continuously down, or continuously up, for this long.
 const LIVENESS_SETTLE_TIME: Duration = Duration::from_secs(15);
 /// How often this node logs why the migration is blocked.
 const WARNING_INTERVAL: Duration = Duration::from_secs(20);
@@ -140,8 +140,8 @@ async fn advance_migration(
 
     let applied = control.raft.propose(command.clone()).await?;
     if matches!(command, Command::RaiseFormatLevel(_)) && applied == Applied::Changed {
-        // The audit record is written separately, because a command can carry its own audit record
-        // only at the format level that this command has just set.
+        // Write the audit record in a separate step. A command normally carries its own audit
+        // record, but the old format level did not support that.
         control
             .record_audit(
                 &Caller::local(),

@@ -76,8 +76,8 @@ pub struct OpenNode {
 }
 
 /// Opens or creates a node. Returns when every acknowledged write is readable. `on_poison` creates
-/// a callback for each journal. The journal calls it when a fatal write error makes the journal
-/// unusable (poisoned).
+/// one callback per journal. The callback runs if a fatal write error makes that journal unusable
+/// (poisoned).
 pub async fn open(
     options: NodeOptions,
     on_poison: impl Fn() -> OnPoison,
@@ -162,13 +162,15 @@ pub async fn open(
     log_replay("store", &store_report);
     control_files::refuse_outdated_control_state(&data_dir, &raft.state(), &store)?;
 
-    // Call `begin_incarnation` only after opening the store. It writes to the journal directory,
-    // which must be empty when a first start opens the store.
+    // `begin_incarnation` writes to the journal directory, so call it only after opening the store.
+    // At a first start, the store requires that directory to be empty.
     begin_incarnation(&marks_file, incarnation.number, &store);
 
-    // An incarnation number is also a timestamp, so the last one gives the time of the previous
-    // start. A newly joined node uses 0, because it receives values that were written before its
-    // first start.
+    // A wall clock that is wrongly ahead would delete values before they expire. So if `WallClock`
+    // has no saved history, it at first trusts the time only up to the previous start. That time is
+    // the last incarnation number, which is also a timestamp. With `None`, the clock is trusted at
+    // once, which is safe only without older values. A newly joined node receives older values from
+    // its peers, so it passes 0.
     let previous_start_ms = last_start_ms.or(identity.has_joined.then_some(0));
     let clock = WallClock::open(&data_dir.subdir("journal"), previous_start_ms)
         .map_err(io_error("reading what is known of the clock"))?;
@@ -232,8 +234,9 @@ fn connect_to_peers(
     drill::kept::spawn_panic_injector();
 }
 
-/// Fails if the journals belong to another node, or if another machine runs with this node's id.
-/// Returns the other nodes that responded at the addresses in the join token.
+/// Fails if the journals belong to another node, or if another machine runs with this node's id. To
+/// find such a machine, probes the addresses in the join token. Returns the other nodes that
+/// responded.
 async fn check_not_copied(
     options: &NodeOptions,
     data_dir: &DataDir,
@@ -428,8 +431,9 @@ fn require_peer_listener(
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     };
-    // Treat a failed bind as transient, because the machine may get the configured address some
-    // time after booting. After a configuration error, systemd would not restart the service.
+    // Report a failed bind as transient, so that systemd restarts the service. The machine may get
+    // the configured address some time after booting. A non-transient error would exit with the
+    // status for a bad configuration, after which systemd does not restart the service.
     Err(NodeOpenError::NoPeerListener {
         why: reason,
         is_transient: options.peer_listen_address.is_some(),

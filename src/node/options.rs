@@ -28,7 +28,7 @@ pub struct NodeOptions {
     pub is_layout_commit_manual: Option<bool>,
     /// All other settings of this node.
     pub config: Config,
-    /// The token of a cluster to join. A node that is already a member uses the token only to
-    /// detect cloning: it checks that no node at the token's addresses has its id.
+    /// The token of a cluster to join. A node that is already in that cluster uses the token only
+    /// to detect cloning. It checks that no node at the token's addresses has the same node id.
     pub join_token: Option<JoinToken>,
 }

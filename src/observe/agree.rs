@@ -3,9 +3,9 @@
 //! commands behind is merely lagging. Two nodes with different state after the same commands have
 //! diverged, which must never happen.
 //!
-//! Two digests are comparable only if they come from the same release and the same log index.
-//! Stored values cannot be compared by one digest per node, because nodes own different partitions.
-//! Anti-entropy repair compares those values.
+//! Two digests are comparable only if they come from the same release and the same log index. User
+//! data is not compared by these digests, because nodes own different partitions. Anti-entropy
+//! repair compares the user data.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -75,8 +75,8 @@ pub struct Comparison {
 /// Hashes `value`, which must serialize to the same bytes on every node.
 pub fn digest(value: &impl Serialize) -> u64 {
     let bytes = postcard::to_vec(value).unwrap_or_else(|error| {
-        // Serialization fails only if postcard cannot represent the type. That failure would show
-        // in every test, so it cannot occur in a release.
+        // Serialization fails only if postcard cannot represent the type. Such a type would fail
+        // for every value, so the tests would catch it.
         unreachable!("what is digested must be representable: {error}")
     });
     checksum::sha256_u64(&[&bytes])

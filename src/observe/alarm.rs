@@ -271,8 +271,9 @@ impl AlarmBoard {
 
         self.entries.retain(|key, entry| {
             let absent_ms = monotonic_ms.saturating_sub(entry.last_found_ms);
-            // A raised alarm stays until its clear delay has passed. Any other entry is dropped as
-            // soon as its finding is absent, so its raise delay starts over.
+            // A raised alarm stays until its finding has been absent for the clear delay. An entry
+            // that is not raised yet is dropped as soon as its finding is absent. If the finding
+            // returns, the raise delay starts over.
             absent_ms == 0
                 || (entry.first_found_wall_ms.is_some() && absent_ms < key.code.delays().clear_ms)
         });
@@ -453,14 +454,15 @@ pub fn group_by_root_cause(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
         .filter_map(|alarm| Some((alarm.key(), alarm.parent(&alarms)?)))
         .collect();
     let root_of = |key: AlarmKey| {
-        // Causes form no cycle, so a chain of parents has at most one step per alarm code.
+        // Follow the parents to the root. Causes form no cycle, so no alarm code occurs twice in
+        // the chain, and `ALL_CODES.len()` steps are enough.
         (0..ALL_CODES.len()).fold(key, |ancestor, _| {
             parent_by_key.get(&ancestor).copied().unwrap_or(ancestor)
         })
     };
 
-    // Find the size and the worst severity of each group. The worst severity compares as the
-    // lowest.
+    // Find the size and the worst severity of each group. `Severity` sorts the worst first, so
+    // `min` selects it.
     let mut groups_by_root: BTreeMap<AlarmKey, (Severity, usize)> = BTreeMap::new();
     for alarm in &alarms {
         let (severity, group_size) = groups_by_root

@@ -1,7 +1,7 @@
 //! Measures availability: the share of time in which all data could be read and written. Each
 //! machine records what it observes. A moment counts as up if any machine observed the cluster as
-//! up. One machine is enough, because the minority in a network partition cannot know whether the
-//! majority is serving. A moment that no machine observed counts as down.
+//! up. That rule handles network partitions: the minority observes the cluster as down, even while
+//! the majority is serving. A moment that no machine observed counts as down.
 
 use ringfort_base::sort;
 use serde::{Deserialize, Serialize};
@@ -94,9 +94,9 @@ impl Summary {
         sort::by_key(&mut spans, |span| span.from_ms);
         let up_spans = || spans.iter().filter(|span| span.cause.is_none());
 
-        // End the summary at the latest time that all running machines have checked. Any later time
-        // might wrongly count as down, because a machine's next check can still show that the
-        // cluster was up.
+        // Take the last check of each running machine, and end the summary at the earliest of them.
+        // A later time might wrongly count as down, because a machine's next check can still show
+        // that the cluster was up.
         let latest_ms = spans
             .iter()
             .map(|span| span.to_ms)

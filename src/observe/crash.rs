@@ -38,7 +38,7 @@ const RANDOM_DIGITS: usize = 8;
 /// frames in Ringfort's or the deployed app's code count.
 const FINGERPRINT_FRAMES: usize = 5;
 /// A report's `reason` starts with this text if the process's exit was not recorded. The rest of
-/// the reason is then a guess.
+/// `reason` is then only a guess at the cause.
 pub const UNRECORDED_EXIT_REASON: &str = "it ended without a note on its disk";
 const REPLACEMENT_CHAR: char = '\u{fffd}';
 
@@ -132,8 +132,9 @@ impl CrashId {
     /// The key that sorts reports, oldest first.
     ///
     /// A report dated more than a day in the future comes from a wrong clock, and sorts before all
-    /// others. If it sorted as the newest, newer reports would be deleted before it. The one-day
-    /// margin tolerates a peer whose clock is set to the wrong time zone.
+    /// others. The reports that sort first are deleted first, so a future-dated report would
+    /// otherwise outlive correctly dated reports. The one-day margin tolerates a peer whose clock
+    /// is set to the wrong time zone.
     pub fn sort_key(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
@@ -393,8 +394,9 @@ impl Report {
     /// limits.
     #[must_use]
     pub fn finalize(self) -> Self {
-        // Replace the app's version in the reason with a fixed one. Otherwise versions of different
-        // forms, such as `2.0`, `2.0.0-beta` and `1.0.0`, would produce different fingerprints.
+        // The fingerprint must not depend on the app's version, so replace the version in the
+        // reason with a constant. `fingerprint` ignores numbers, but that is not enough: it would
+        // still see `2.0` as `#.#`, and `2.0.0-beta` as `#.#.#-beta`.
         let normalized_reason = match &self.app_version {
             Some(version) => self
                 .reason
@@ -595,8 +597,8 @@ fn redact_setup_code(log_line: &mut String) {
 }
 
 /// Turns `text` into one printable line of at most `max_bytes`. The result has no characters that
-/// move a terminal's cursor or change the text direction. JSON escaping adds at most one byte per
-/// character.
+/// move a terminal's cursor or change the text direction. Without control characters, the result at
+/// most doubles in size when it is encoded as JSON. That bounds the size of a report.
 pub fn printable_line(text: String, max_bytes: usize) -> String {
     let is_unprintable = |c: char| {
         c.is_control()

@@ -27,10 +27,10 @@ const RETAINED_EVENTS_MAX: usize = 1000;
 /// A burst of repairs has ended once this many consecutive calls of [`RepairAccumulator::observe`]
 /// see no new repair. A repair reconciles a key whose replicas differed.
 const REPAIR_IDLE_CHECKS: u8 = 3;
-/// Each node reports its repairs at most once in this interval, as one timeline entry. With at most
-/// thirty entries an hour, a timeline page spans hours even if all nodes repair constantly. The
-/// interval must be short, because the timeline links an entry only to a recent cause
-/// (`TIMELINE_CAUSE_WINDOW_MS`).
+/// Each node reports its repairs at most once in this interval, as one timeline entry. That is at
+/// most thirty entries per node and hour, so even constant repairs do not flood the timeline. The
+/// interval must not be much longer, because the timeline links an entry to its cause only within
+/// `TIMELINE_CAUSE_WINDOW_MS`.
 const REPAIR_REPORT_INTERVAL_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
@@ -574,8 +574,8 @@ fn push_layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events:
         events.push(Event::of_cluster(Kind::LayoutPhaseChanged, text));
     }
 
-    // The version check also catches a move of partitions that began and ended between the two
-    // snapshots.
+    // A whole move of partitions may fit between the two snapshots. Then neither snapshot shows a
+    // moving partition, and only the changed version reveals the move.
     if !is_moving
         && (previous.dual_write_count + previous.new_owner_read_count > 0
             || previous.last_reassignment_version != version)
@@ -670,9 +670,9 @@ pub struct EventReplay {
 }
 
 impl RecentEvents {
-    /// Appends `event`, whose sequence number must be [`Self::last_seq`] + 1. Transient events,
-    /// which are never stored on disk, do not evict persistent events. A persistent event may still
-    /// be waiting to be written.
+    /// Appends `event`, whose sequence number must be [`Self::last_seq`] + 1. Transient events
+    /// (those never stored on disk) do not evict persistent events, because a persistent event may
+    /// not have been written to disk yet.
     pub fn push(&mut self, event: NumberedEvent) {
         self.last_seq = event.seq;
         self.events.push_back(event);

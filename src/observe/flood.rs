@@ -1,6 +1,6 @@
 //! Limits the log rate of each call site with a token bucket, and counts the dropped lines. While a
-//! call site keeps logging, its drop count is reported periodically, along with an allowed line.
-//! Once the call site is quiet, its remaining drop count is reported separately.
+//! call site keeps logging, `admit_line` periodically returns its drop count for the caller to
+//! report. Once the call site is quiet, `take_quiet_site_drops` returns the remaining count.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +27,8 @@ struct TokenBucket {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FloodVerdict {
-    /// The line may be logged. The count is the number of earlier dropped lines. Unless it is 0,
-    /// the caller must report it.
+    /// The line may be logged. If `dropped_count` is not 0, the caller must also report that this
+    /// many earlier lines were dropped.
     Allowed {
         dropped_count: u64,
     },

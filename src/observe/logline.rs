@@ -25,8 +25,8 @@ pub mod merge;
 mod tests;
 pub mod text;
 
-/// The maximum length of a message. A longer message is truncated and marked as such. An encoded
-/// line may be over twice as long, which leaves room for JSON escapes.
+/// The maximum length of a message. A longer message is truncated and marked as such. The limit for
+/// a whole encoded line is more than twice as high, which leaves room for JSON escapes.
 const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
 /// The maximum number of fields in a record. The same limit applies to spans. Ringfort's logging
 /// calls use fewer than half as many.

@@ -41,7 +41,8 @@ pub const METHOD_CALLS: &str = "method calls";
 /// Requests in which external programs poll for the next run of a scheduled task.
 pub const TASK_POLLS: &str = "requests for a run";
 
-/// The name of the app's HTTP handler. An export is a function of the deployed app.
+/// The name of the export that handles the app's HTTP requests. An export is a function of the
+/// deployed app.
 pub const HTTP_HANDLER_EXPORT: &str = "fetch";
 
 pub const OK: &str = "ok";
@@ -52,10 +53,10 @@ pub const NOTHING_NEW: &str = "nothing_new";
 /// The `result` if the client closed its connection before the end of the response.
 pub const CLIENT_DISCONNECTED: &str = "broke_off";
 /// The `result` if the app refused a visitor (a caller who is not signed in) for bad input or an
-/// exceeded limit. Anybody can cause this result, so it is never reported.
+/// exceeded limit. Anybody can cause this result, so it is never reported as a trend or fault.
 pub const VISITOR_REFUSED: &str = "visitor_refused";
-/// The `detail` of a call to an external server if the server has no allowed address. Either none
-/// is configured, or the setting `may_call` forbids it.
+/// The `detail` of a call to an external server if the server has no allowed address. Either no
+/// address is configured, or the setting `may_call` forbids the configured address.
 pub const NO_ADDRESS: &str = "no_address";
 /// The `result` of a gauge for which a fall is a problem, such as the number of online devices.
 pub const PRESENT: &str = "present";
@@ -137,7 +138,8 @@ impl Series {
         }
     }
 
-    /// The catch-all series for new outcomes once a history holds the maximum number of series.
+    /// The catch-all series. Once a history holds the maximum number of series, it counts new kinds
+    /// of outcome here.
     pub fn overflow() -> Self {
         Self::new(
             "other outcomes",
@@ -151,11 +153,11 @@ impl Series {
     /// `None` for an API error code.
     fn category_and_phrase(&self) -> (ResultCategory, Option<&'static str>) {
         let (category, phrase) = match self.result.as_str() {
-            // Tools and standby instances of a program poll at arbitrary rates, so a change in this
-            // rate is meaningless.
+            // These requests include polling by tools and by standby instances of client programs.
+            // Such polling has an arbitrary rate, so a change in the rate is meaningless.
             OK if self.activity == OTHER_REQUESTS => (ResultCategory::Ignored, "succeed"),
-            // Ignore the handler's series, because the `APP_CALLS` series count the same requests
-            // and also name the caller.
+            // Ignore the series of the app's HTTP handler, because the `APP_CALLS` series count the
+            // same requests and also name the caller.
             OK if self.kind == SeriesKind::Export && self.object == HTTP_HANDLER_EXPORT => {
                 (ResultCategory::Ignored, "succeed")
             }
@@ -251,9 +253,10 @@ impl Series {
         !self.token.is_empty() && !self.is_sent_by_app() && !is_successful_batch
     }
 
-    /// How far the counted work is from the client request that triggers it: 0 for the request
-    /// itself, up to 4 for the most indirect work. When several rates fall together, the lowest
-    /// stage is taken as the origin.
+    /// The position of the counted work in the chain that a client request triggers. For example,
+    /// the request (0) calls an app function (1), which enqueues a job (2), which a worker runs
+    /// (3). All other work is stage 4. When several rates fall together, the lowest stage is taken
+    /// as the origin.
     fn processing_stage(&self) -> u8 {
         match self.activity.as_str() {
             JOB_TAKES | JOB_REPORTS | JOB_ATTEMPTS | "starts of jobs" | "job runs" => 3,
@@ -322,8 +325,8 @@ impl Series {
             || CODES.contains(&code)
     }
 
-    /// Whether the result is caused by the state of the machines, rather than by a user's
-    /// configuration or data.
+    /// Whether the result is caused by unavailable machines, rather than by a user's configuration
+    /// or data.
     pub fn is_outage(&self) -> bool {
         [
             "no_quorum",

@@ -1,7 +1,7 @@
 //! Counts refused requests, grouped by error code, access token and bucket, and decides which
 //! groups keep failing. That decision ignores a group's share of the traffic: ten broken devices
-//! among a million still need attention. The [`recent_refusals`] module tracks the refused share of all
-//! requests.
+//! among a million still need attention. The [`recent`] module tracks which share of all requests
+//! is refused.
 
 use core::net::IpAddr;
 use std::borrow::Cow;
@@ -21,8 +21,8 @@ pub mod recent;
 pub const GROUPS_MAX: usize = 256;
 /// The longest pause within a streak of refusals. After a longer pause, a new streak begins.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
-/// The minimum quiet period that ends a streak. The quiet period is otherwise three times the
-/// streak's longest pause.
+/// A streak with many refusals ends after a quiet period of three times its longest pause. This
+/// constant is the lower bound for that period.
 const QUIET_MS_MIN: u64 = 15_000;
 /// The thresholds for a long streak, as `(refusal count, duration in milliseconds)`. A streak that
 /// reaches both comes from a program, not from a person who mistypes.
@@ -230,8 +230,8 @@ impl RefusalTable {
     }
 
     /// If the table is full, evicts one group. Groups that have stopped failing are evicted first,
-    /// then those with the fewest refusals. A client that keeps inventing new bucket names
-    /// therefore evicts only its own groups.
+    /// then those with the fewest refusals. A client that keeps inventing bucket names creates
+    /// groups with one refusal each. So it cannot evict a group that keeps failing.
     fn evict_if_full(&mut self, monotonic_ms: u64) {
         if self.groups.len() < GROUPS_MAX {
             return;

@@ -1,7 +1,7 @@
 //! A node runs as a worker process under a supervisor process. If the worker fails at every start,
-//! the supervisor stops restarting it and runs the rescue console, a small diagnostic web console.
-//! This module makes that decision. It also defines the data that the supervisor passes to the
-//! console, and the advice for each cause of failure.
+//! the supervisor suspends the restarts and runs the rescue console, a small diagnostic web
+//! console. This module makes that decision. It also defines the data that the supervisor passes to
+//! the console, and the advice for each cause of failure.
 
 use std::time::Duration;
 
@@ -189,7 +189,7 @@ const START_AGAIN: RescueStep = step("Then start it again at once.", "ringfort r
 
 impl StartFailureCause {
     /// Derives the cause from the last exit. `is_disk_full` means that the free disk space is below
-    /// the node's reserve.
+    /// the node's configured minimum.
     pub fn classify(last_exit: Option<&LastExit>, is_disk_full: bool) -> Self {
         if is_disk_full {
             return Self::DiskFull;

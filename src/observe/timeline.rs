@@ -299,8 +299,8 @@ fn is_duplicate(timeline: &[LinkedEntry], index: usize, entry: &TimelineEntry) -
         entry.change_number > 0 || distance_ms(existing_entry) <= MERGE_WINDOW_MS;
 
     // A node reports a presumed crash only at its next start, possibly long after its peers have
-    // reported the crash. Such a report is still a duplicate. The exception is a node that has
-    // restarted between the two reports: then the existing entry describes an earlier crash.
+    // reported the crash. Such a late report is still a duplicate, unless the node had another
+    // start between the two reports. In that case, the existing entry describes an earlier crash.
     let is_restart = |linked_entry: &LinkedEntry| {
         let is_start = matches!(
             linked_entry.entry.kind(),
@@ -326,11 +326,11 @@ struct CauseRule {
     code: Option<Code>,
     /// The cause must be about the same node as the effect.
     requires_same_node: bool,
-    /// The cause may also be reported after its effect, until shortly after the effect's node is up
-    /// again.
+    /// The cause may also be reported after its effect. For example, a node reports its crash only
+    /// after it has restarted. The search for such a cause ends shortly after the node is up again.
     may_lag_until_up: bool,
-    /// The cause may also be reported up to a few seconds after its effect. The search for an
-    /// earlier cause stops at the last report that the node was suspected or down.
+    /// The cause may also be reported up to a few seconds after its effect. This flag also limits
+    /// the backward search, which stops at the node's latest `MemberSuspect` or `MemberDown` entry.
     may_lag_briefly: bool,
     /// If set, the cause must be reported after the effect, with at most this delay.
     report_delay_max_ms: Option<u64>,
@@ -355,8 +355,8 @@ impl CauseRule {
         }
     }
 
-    /// Matches a node's start or join. Peers may see that the node is up just before the start or
-    /// join is reported.
+    /// Matches a node's start or join. That entry may be recorded just after its effect, because
+    /// peers can see that the node is up before the entry is written.
     fn start_or_join(kind: Kind) -> Self {
         Self {
             may_lag_briefly: true,
@@ -452,7 +452,8 @@ fn cause_has_ended(timeline: &[LinkedEntry], cause_index: usize, effect_index: u
             is_cleared || has_restarted
         }),
         // After a restart, a node reports `MemberUp` for all its peers, though they started long
-        // ago. So a peer's start explains only the first `MemberUp` reports about that peer.
+        // ago. To avoid linking those late reports to the old start, a start stops counting as a
+        // cause once its node has been reported up.
         Some(Kind::NodeStarted) if is_member_up => {
             possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
         }
@@ -555,7 +556,8 @@ impl CauseRule {
             if !self.may_lag_until_up {
                 return distance_ms(linked_entry) > MERGE_WINDOW_MS;
             }
-            // After a restart, peers see that the node is up before the node reports its crash.
+            // Keep searching for a short time after the node's `MemberUp` entry. Peers see that a
+            // restarted node is up before that node reports its crash.
             if member_up_at_ms.is_none() && is_node_event(linked_entry, Kind::MemberUp) {
                 member_up_at_ms = Some(linked_entry.entry.timestamp_ms());
             }

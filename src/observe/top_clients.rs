@@ -1,6 +1,6 @@
-//! Finds the clients with the highest recent request counts, such as a runaway device. Memory is
-//! bounded for any number of clients. In return, a client's count may be too low. The error is at
-//! most the total request count divided by `TRACKED_CLIENTS_MAX`.
+//! Finds the clients with the highest recent request counts, such as a runaway device. The counts
+//! are approximate, so that memory stays bounded for any number of clients. A client's count may be
+//! too low. The error is at most the total request count divided by `TRACKED_CLIENTS_MAX`.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};

@@ -17,7 +17,7 @@ const CHECK_GAP_MAX: Duration = Duration::from_secs(1);
 pub struct Watchdog {
     /// The time of the previous check in milliseconds, and the counters that it read.
     last_check: Option<(u64, Heartbeats)>,
-    /// How long the process counter has advanced while the runtime counter has not.
+    /// How long the runtime counter has stood still while the process counter kept advancing.
     hung_ms: u64,
 }
 
@@ -77,7 +77,8 @@ mod tests {
     #[test]
     fn a_process_without_a_heartbeat_is_never_killed() {
         assert_eq!(first_kill_index(std::iter::repeat_n((0, 0), 1000)), None);
-        // The stalls before and after the process was frozen are not added together.
+        // A freeze resets the hang duration. So two runtime stalls of 2 s with a freeze between
+        // them do not add up to the 3 s timeout.
         let stall_then_freeze =
             std::iter::repeat_n((2, 0), 8).chain(std::iter::repeat_n((0, 0), 40));
         assert_eq!(

@@ -115,7 +115,7 @@ pub enum Code {
     AppFailing,
     /// The app has raised an alarm that its manifest declares.
     AppAlarm,
-    /// The app's timers or jobs are late or keep failing, or the app is on hold after a restore.
+    /// The app's timers or jobs are late or keep failing, or the app is suspended after a restore.
     AppBehind,
     /// A machine cannot listen on the port of the app's pages.
     WebPortFailing,
@@ -134,8 +134,8 @@ pub enum Code {
     LogFull,
     /// An upgrade has stopped, because the new release failed on a node.
     UpdateFailed,
-    /// An upgrade has not reached a node's launcher process or its installed executable. They are
-    /// older than the release that the node runs.
+    /// A node's launcher process or its installed executable is older than the release that the
+    /// node runs.
     ProgramOutdated,
     /// The vendor's support server or release list has been unreachable for some time.
     CheckInFailing,
@@ -219,8 +219,8 @@ pub const ALL_CODES: [Code; 67] = [
 pub struct CodeSet(u128);
 
 impl CodeSet {
-    /// A bit that belongs to no code. It marks the node as impaired, which asks other nodes to take
-    /// over its work.
+    /// A bit that belongs to no code. A node sets it to report that it is impaired, and that other
+    /// nodes should take over its work.
     const IMPAIRED_BIT: u128 = 1 << 63;
 
     /// Removes the codes that gossip cannot carry at `level`, the cluster's data format version.
@@ -485,8 +485,8 @@ impl Code {
                     .caused_by(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
             }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
-            // No raise delay, so that a clock jump is reported at once. The check for skew between
-            // nodes applies a delay of its own.
+            // No raise delay, so that a clock jump is reported at once. Skew between nodes raises
+            // this alarm too, but the check for skew applies its own delay.
             Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
                 .with_delays_ms(0, 15_000),
             // The raise delay ignores a broken connection that is restored within a second or two.
@@ -671,8 +671,8 @@ impl Code {
         }
     }
 
-    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. The code
-    /// does not identify the affected token, bucket or job; the alarm's cause text does.
+    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. For such
+    /// an alarm, only its cause text tells which token, bucket or job is affected.
     pub fn is_about_usage(self) -> bool {
         matches!(
             self,
@@ -724,9 +724,9 @@ impl Code {
         self.properties().severity
     }
 
-    /// The delays for raising and clearing the alarm. There is no raise delay if the condition is
-    /// already measured over a period. There is no clear delay if the condition is a yes-or-no
-    /// state.
+    /// The delays for raising and clearing the alarm. A condition that is already measured over a
+    /// period needs no raise delay. A condition that is a yes-or-no state, rather than a
+    /// measurement, needs no clear delay.
     pub fn delays(self) -> AlarmDelays {
         self.properties().delays
     }

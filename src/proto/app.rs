@@ -38,7 +38,8 @@ pub const SINK_JOB_PREFIX: &str = "sink:";
 /// The length of the trial period after a deployment. A version that fails in this period is rolled
 /// back automatically.
 pub const TRIAL_PERIOD_MS: u64 = 10 * 60_000;
-/// The tolerated clock skew. An alarm timestamp that is further in the future is considered wrong.
+/// The tolerated clock skew. An alarm timestamp more than this far in the future is considered
+/// wrong.
 const CLOCK_SKEW_MS: u64 = 5_000;
 
 pub type PackageId = [u8; 32];
@@ -52,9 +53,10 @@ pub struct App {
     pub revision: u64,
     /// The retained versions, oldest first. The last one is active.
     pub versions: Vec<DeployedVersion>,
-    /// Whether the active version may be rolled back automatically during its first [`TRIAL_PERIOD_MS`].
+    /// Whether the active version may be rolled back automatically during its trial period
+    /// ([`TRIAL_PERIOD_MS`]).
     pub is_on_trial: bool,
-    /// The last rollback since the last deployment.
+    /// The most recent rollback, or `None` if there was none since the last deployment.
     pub last_rollback: Option<Rollback>,
     /// The jobs that are paused because the active version does not declare them; see
     /// [`DeployedVersion::jobs`].
@@ -193,8 +195,9 @@ pub enum AppCommand {
         package: PackageId,
         buckets: DeclaredBuckets,
     },
-    /// Creates the internal [`archive`] bucket for the given object bucket. The objects move their
-    /// older idempotency keys there. Requires cluster data format level 4 or higher.
+    /// Creates the internal [`archive`] bucket for the given object bucket. The app's objects move
+    /// their older idempotency keys to the archive bucket. Requires cluster data format level 4 or
+    /// higher.
     StartArchives(BucketId),
 }
 
@@ -203,12 +206,13 @@ pub enum AppCommand {
 pub enum AppRequest {
     /// Makes the node fetch this package, check it, and try to load it.
     Stage(PackageId),
-    /// Requests the node's status. The node first waits briefly to reach this revision.
+    /// Requests the node's status. The node first waits briefly until its `App::revision` reaches
+    /// `revision`.
     Status { revision: u64 },
     /// Requests the app's log lines. The map holds a sequence number for each node id. Only lines
     /// after that number are returned.
     Log(BTreeMap<u64, u64>),
-    /// Requests the call and failure counts of this revision.
+    /// Requests the call and failure counts of the app version that is active at `revision`.
     CallCounts { revision: u64 },
     /// Requests the last failed call of this object.
     LastObjectFailure { class: String, id: String },

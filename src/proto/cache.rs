@@ -50,14 +50,14 @@ impl LastInvalidation {
         checksum::sha256_16(&[result_key.as_bytes()]).to_vec()
     }
 
-    /// Derives the id from the result's invalidation marker. The marker's expiry is ignored, so the
-    /// id does not depend on any clock.
+    /// Identifies the invalidation by the fingerprint of its marker. The marker's expiry is
+    /// ignored, so the returned value does not depend on any clock.
     pub fn from_marker(marker: Option<&Object>) -> Self {
         Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
     }
 
-    /// Whether the result was invalidated after `earlier` was read. A missing marker has merely
-    /// expired, and does not count as a new invalidation.
+    /// Whether the result was invalidated after `earlier` was read. If the marker has disappeared
+    /// since then, it has merely expired, which is not a new invalidation.
     pub fn is_newer_than(self, earlier: Self) -> bool {
         self != earlier && self != Self::default()
     }
@@ -82,8 +82,8 @@ impl SourcesDigest {
     }
 
     /// Returns the id for computing the result at `result_key` from these sources. An invalidation
-    /// changes the id. Later callers thus do not wait for a computation whose result will be
-    /// refused.
+    /// changes the id, because the result of a computation that began earlier will be refused.
+    /// Later callers thus do not wait for that computation.
     pub fn computation_id(
         self,
         result_key: &IndexKey,

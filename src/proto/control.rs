@@ -202,8 +202,8 @@ pub struct State {
     pub departure_count: u64,
     /// Set while the copying of partitions to new owners (handoff) is paused on all nodes.
     pub handoff_pause: Option<HandoffPause>,
-    /// The progress of the rolling upgrade to another release. The module [`stored`] serializes
-    /// this field and the fields below it.
+    /// The progress of the rolling upgrade to another release. The derived serializer skips this
+    /// field and the fields below it, because the module [`stored`] serializes them.
     #[serde(skip)]
     pub upgrade: Update,
     #[serde(skip)]
@@ -357,8 +357,8 @@ pub enum Command {
     Sink(SinkCommand),
     Site(SiteCommand),
     /// Invalidates a register's fencing tokens and ends its holders' sessions, after a restore or a
-    /// data loss. A register is a bucket that assigns each id to at most one holder (a client
-    /// program) at a time. New fencing tokens start far above `floor`.
+    /// data loss. A register is a bucket of locks: it assigns each id to at most one holder (a
+    /// client program) at a time. New fencing tokens start far above `floor`.
     RaiseFencingTokens {
         register: String,
         floor: u64,
@@ -415,14 +415,14 @@ pub enum Command {
     },
     Hub(HubCommand),
     Restore(restore::RestoreCommand),
-    /// The first log entry of a new leader. After a loss of log entries, a term and index can be
-    /// reused. The random `id` distinguishes this leader's entries from the lost ones: see
-    /// [`history`]. Only [`State::apply_entry`] acts on this command.
+    /// The first log entry of a new leader. If log entries were lost, new entries can get the same
+    /// term and index as the lost entries. The random `id` tells them apart: see [`history`]. Only
+    /// [`State::apply_entry`] acts on this command.
     BeginBranch {
         id: u64,
     },
-    /// A compare-and-set: applies `command` only if the value to be replaced still has this digest.
-    /// See [`Command::if_unchanged_since`].
+    /// A compare-and-set: applies `command` only if the value that `command` replaces still hashes
+    /// to `digest`. See [`Command::if_unchanged_since`].
     IfUnchanged {
         digest: u64,
         command: Box<Self>,
@@ -569,7 +569,7 @@ impl State {
         }
     }
 
-    /// Applies a command on behalf of `by`, and adds an audit entry if it had an effect.
+    /// Applies a command on behalf of `author`, and adds an audit entry if it had an effect.
     fn apply_audited(
         &mut self,
         author: Attribution,
@@ -615,9 +615,10 @@ impl State {
                 self.sections.operations.apply_audit_entry(&entry);
             }
 
-            // Below format level 4, the pending admin operations are not stored. A restarted node
-            // derives them from the audit logs. So derive them again whenever audit entries are
-            // evicted (which changes a log's anchor), to agree with a restarted node.
+            // Below format level 4, the pending admin operations are not stored, and a restarted
+            // node derives them from the remaining audit entries. A running node must reach the
+            // same result, so it derives them again after every eviction of audit entries. An
+            // eviction changes the log's anchor, the start of its hash chain.
             if self.level() < FormatLevel::FOUR
                 && anchors_before != (self.audit.anchor(), self.access_audit.anchor())
             {
@@ -627,8 +628,8 @@ impl State {
         Ok(applied)
     }
 
-    /// Whether the author is a read-only user or token. Here that means that none of its scopes can
-    /// change the cluster, or write to all of its data.
+    /// Whether the author is a read-only user or token. That is the case if none of the author's
+    /// scopes allows changing the cluster or writing to all data.
     fn is_read_only_author(&self, author: &Attribution) -> bool {
         let scopes = match author.via {
             Via::Session => self.users.get(&author.name).map(|user| &user.scopes),

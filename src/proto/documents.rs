@@ -41,8 +41,8 @@ const IN_MEMORY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// thirteen years. That many versions take about 5 MB of the control state, which Raft replicates
 /// to every node.
 const VERSIONS_MAX: usize = 50_000;
-/// How far in the past a requested start time may be. Such a start time is treated as "now",
-/// because a request takes time and clocks differ.
+/// How far in the past a requested start time may be. A start time within this tolerance is treated
+/// as "now", because a request takes time and clocks differ.
 pub const PAST_START_TOLERANCE_MS: u64 = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -279,7 +279,8 @@ impl Document {
     }
 
     /// Checks `base_version`, the version that the author has seen. It is required while any
-    /// version is staged, because the staged version will override a change that starts earlier.
+    /// version is staged. The staged version will later override a change that starts before it, so
+    /// the author must not edit blindly.
     fn check_base_version(
         &self,
         name: &str,
@@ -547,9 +548,10 @@ impl Documents {
         Ok(Applied::Removed)
     }
 
-    /// Moves the seal back to `at_ms`. A wrong clock may have given an unstaged version a start
-    /// after `at_ms`. That start moves back too, so that the version stays in force. Staged
-    /// versions keep their start time, and wait for it again.
+    /// Moves the seal back to `at_ms`. A version that was meant to start at once may have a start
+    /// time after `at_ms`, because of a wrong clock. That time moves back too, so that the version
+    /// stays in force. Versions with `was_staged` keep their start time, and are staged again if it
+    /// is after `at_ms`.
     fn reset_seal(&mut self, at_ms: u64) -> Applied {
         if !self.has_documents() {
             return Applied::Unchanged;

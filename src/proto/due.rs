@@ -15,11 +15,11 @@ pub const FIELD: &str = "due";
 /// primary (its first live replica) does. The other replicas take over because the primary may be
 /// unresponsive, or may have missed the write.
 const TAKE_OVER_AFTER_MS: u64 = 5_000;
-/// Consecutive searches overlap by this much, because a row is indexed some time after its due time
-/// was chosen.
+/// Consecutive searches overlap by this much, because a row may reach the index only after a search
+/// has passed its due time.
 const OVERLAP_MS: u64 = 5_000;
-/// The interval between full searches, which start from time zero. They find the long overdue rows
-/// that repair, rebalancing and imports add.
+/// The interval between full searches, which start from time zero. Repair, rebalancing and imports
+/// can add rows that are long overdue, and only a full search finds those.
 const FULL_SEARCH_INTERVAL_MS: u64 = 60_000;
 
 pub fn due_index() -> Definition {
@@ -60,9 +60,10 @@ impl Cursor {
             (self.start_ms, self.last_full_search_ms) = (0, now_ms);
         }
 
-        // A row may be written just before the clock jumps forward, and indexed just after. It is
-        // then long overdue. To find it, the searches of the next few seconds start before the
-        // jump. The cursor's first search also counts as a jump, because it may follow one.
+        // A row may be written just before the clock jumps forward, and indexed just after. The row
+        // is then long overdue. To find it, the searches in the `OVERLAP_MS` after a jump also
+        // cover the time before the jump. The cursor's first search is treated as following a jump,
+        // because it has no earlier search to compare with.
         let previous_search_ms = std::mem::replace(&mut self.last_search_ms, now_ms);
         if now_ms >= previous_search_ms + FULL_SEARCH_INTERVAL_MS {
             self.last_jump_ms = Some((previous_search_ms, now_ms));

@@ -13,8 +13,9 @@
 //!    **then** reads their row. A chunk is orphaned if the row does not refer to its upload.
 //!
 //! An upload id is added to its row before the first chunk is written, and a dropped id is never
-//! added again. So no chunk of a current file is deleted, even if clocks are wrong.
-//! `features::files` performs these steps, and so does the simulator in `tests/sim/world/files.rs`.
+//! added again. So if the row does not refer to a listed chunk's upload, it never will. No chunk of
+//! a current file is therefore deleted, even if clocks are wrong. `features::files` performs these
+//! steps, and so does the simulator in `tests/sim/world/files.rs`.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,9 +28,9 @@ use ringfort_base::id::BucketId;
 mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
-/// The chunk size, which is part of the stored format. It is small for two reasons. Each slow
-/// download holds one chunk in memory. And a scan of the bucket that is stored next to the chunks
-/// also reads one chunk.
+/// The chunk size, which is part of the stored format. It is small because each slow download holds
+/// one chunk in memory. It also limits wasted reads: a scan of the bucket that is adjacent to the
+/// chunks in the storage index reads one chunk too.
 pub const CHUNK_BYTES: usize = 64 * 1024;
 /// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;

@@ -347,9 +347,9 @@ impl HubState {
     }
 }
 
-/// Whether two times are less than 24 hours apart, in either direction. The limit on future times
-/// matters for entries from a clock that was far ahead. Without it, they would count towards the
-/// daily limits for as long as they lie in the future.
+/// Whether two times are less than 24 hours apart, in either direction. This excludes entries
+/// written by a clock that was far ahead. They would otherwise count towards the daily limits for
+/// as long as they lie in the future.
 fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
     at_ms.abs_diff(now_ms) < DAY_MS
 }

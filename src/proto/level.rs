@@ -54,8 +54,8 @@ impl FormatLevel {
     }
 }
 
-/// The stored form of a level. `release` is the first release that reads the level. An older
-/// release uses it to report which release the cluster needs.
+/// The stored form of a level. `release` is the first release that reads the level. A node that is
+/// too old to read the level shows this name, so that the operator knows which release to install.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredLevel {
     pub level: FormatLevel,

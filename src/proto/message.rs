@@ -165,9 +165,9 @@ pub enum Request {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
-    /// Requests the journal positions that the sender last reported to the receiver. If the
-    /// sender's journals now end before these positions, the sender has lost data. A starting node
-    /// serves this request before any other kind.
+    /// Asks the receiver which journal positions the sender last reported to it. If the sender's
+    /// journals now end before these positions, the sender has lost data. A starting node serves
+    /// this request before any other kind.
     LastSeenPositions,
     /// Asks which of these tombstones may be purged. Each is a key with its digest. The receiver
     /// raises its purge floor to `purge_floor`, and refuses if its floor is already that high.
@@ -243,14 +243,14 @@ pub enum Request {
         partition: PartitionId,
         range: Box<RangeChecksum>,
     },
-    /// Like [`Self::CallObject`], but also binds the call's idempotency key to its caller and
-    /// argument. The [`OnceScope`] holds the hashes of both. The receiver must run release 0.6.0 or
-    /// later (data format level 4).
+    /// Like [`Self::CallObject`], but the call's idempotency key is bound to the caller and to the
+    /// call's argument. The [`OnceScope`] holds a hash of each. The receiver must run release 0.6.0
+    /// or later (data format level 4).
     ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
-/// A key range with its checksum. `sum` adds up the Merkle tree hashes of the keys that lie both in
-/// the range and in `scope`.
+/// A key range with its checksum. `sum` adds up the Merkle tree hashes of the keys in the range.
+/// Only keys within `scope`, the part of the Merkle tree that is being compared, are included.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeChecksum {
     pub scope: SearchScope,
@@ -472,9 +472,9 @@ pub enum Notice {
     Exiting { reason: String },
     /// A status message about the replication to a second cluster (site).
     Site(Box<SiteBroadcast>),
-    /// Warns the receiver that an earlier process of it had a higher incarnation (process run
-    /// number) than the current process has. The payload is that higher number. Releases before
-    /// 0.6.0 cannot decode this variant.
+    /// Warns the receiver that its incarnation (process run number) has gone backwards. The payload
+    /// is the higher incarnation that the receiver had in an earlier run. Releases before 0.6.0
+    /// cannot decode this variant.
     EarlierIncarnation(u64),
 }
 

@@ -7,8 +7,8 @@
 //! - [`crate::access::audit::migrate`] converts old free-text audit entries to structured records
 //!   when they are read.
 //! - [`texts`] does the same for timeline entries and crash reports.
-//! - [`quotes`] removes client requests that old alarm messages quoted, because they may contain
-//!   secrets.
+//! - [`quotes`] removes the client requests that are quoted in old alarm messages. Such a request
+//!   may contain secrets.
 
 pub mod quotes;
 pub mod raise;
@@ -21,8 +21,8 @@ use crate::access::audit::record::AuditRecord;
 use crate::control::{Command, State};
 use crate::level::FormatLevel;
 
-/// Whether the cluster's format level is still below [`FormatLevel::OLDEST`]. No node serves requests
-/// until the level is raised.
+/// Whether the cluster's format level is still below [`FormatLevel::OLDEST`]. No node serves
+/// requests until the level is raised.
 pub fn is_pending(state: &State) -> bool {
     state.level() < FormatLevel::OLDEST
 }

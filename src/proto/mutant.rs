@@ -7,14 +7,15 @@
 /// - An *owner* is a node that holds a replica of a key.
 /// - *R* and *W* are the sizes of the read and write quorums.
 /// - A partition's *epoch* is a number that rises when its owners change.
-/// - A *purge* removes tombstones. It raises the *purge floor*, a number with which owners reject
-///   data that was read before the purge.
+/// - A *purge* removes tombstones. It raises a number, the *purge floor*. Owners reject data that
+///   was read under a lower floor.
 /// - A *sink* delivers a bucket's change log to another system.
 /// - A *strong* key is linearizable, through Paxos. A *proposal* has a prepare round, in which the
 ///   owners *promise* a ballot, and an accept round.
 /// - A strong key's *outbox* holds its versions until they are in the change log.
 /// - A *site* is a cluster. Two linked sites replicate buckets to each other.
-/// - An *object* is a stateful object of the deployed app, stored in one row.
+/// - An *object* is a stateful object of the user's deployed app. Its state is stored under one
+///   key, its *row*.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// A write is acked with one owner too few.
@@ -76,7 +77,7 @@ pub enum Mutant {
     SkipLoggingSupersededWrite,
     /// A change log entry is removed as soon as one sink has received it.
     TrimChangeLogEarly,
-    /// A new sink's initial copy of the bucket begins without raising the partitions' epochs.
+    /// The initial copy of a bucket to a new sink begins without raising the partitions' epochs.
     SinkCopyInOldEpoch,
     /// A node that lost its disk serves requests after restoring its data from only one other
     /// owner.
@@ -89,7 +90,7 @@ pub enum Mutant {
     /// A proposal that changes nothing is answered after its prepare round, without an accept
     /// round.
     AnswerWithoutAcceptRound,
-    /// An owner checks the purge floor only for keys that it does not hold.
+    /// An owner skips the check of the purge floor if it holds the key.
     PurgeFloorIgnoresHeldKeys,
     /// The promise of a purged key is ignored.
     PurgeForgetsPromise,
@@ -118,8 +119,8 @@ pub enum Mutant {
     PromiseOutlivesItsEpoch,
     /// A node skips the prepare round with a promise from before a purge.
     PromiseOutlivesAPurge,
-    /// After a prepare round, a proposal uses its ballot as the new version, even if an earlier
-    /// version is higher.
+    /// After a prepare round, a proposal uses its ballot as the version of the value that it
+    /// writes, even if the previous value has a higher version.
     VersionFromTheBallot,
     /// The merge of two map records (CRDTs) keeps an item that one of them has removed.
     MergeRevivesAnItem,
@@ -141,8 +142,8 @@ pub enum Mutant {
     /// The garbage collector of file chunks reads a file's metadata row before it lists the chunks,
     /// instead of after.
     ChunkGcReadsMetadataFirst,
-    /// An upload is committed as a file's current version, although it was dropped from the file's
-    /// metadata row.
+    /// An upload is committed as a file's current version, although the file's metadata row no
+    /// longer lists that upload.
     CommitADroppedUpload,
     /// An uploader deletes its chunks although its commit may have taken effect.
     DeleteAfterAnUnknownCommit,
@@ -177,8 +178,8 @@ pub enum Mutant {
     TrimUnloggedVersions,
     /// A deleted strong key is purged although its outbox is not empty.
     PurgeWithAnOutbox,
-    /// A new sink's initial copy reads a strong key without a proposal, which leaves an earlier
-    /// proposal undecided.
+    /// The initial copy of a bucket to a new sink reads a strong key without running a proposal. So
+    /// an unfinished earlier proposal stays undecided.
     SinkCopySkipsProposal,
 }
 

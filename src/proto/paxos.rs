@@ -12,8 +12,8 @@
 //! 4. Every message carries two counters: the epoch, which rises when the owners change, and the
 //!    purge floor, which rises when tombstones are purged. An owner refuses a message if either
 //!    counter is outdated. It responds only with durable state.
-//! 5. A [`read`] needs only one round if enough owners for a prepare round hold the same accepted
-//!    ballot, and have promised nothing since.
+//! 5. A [`read`] needs only one round if a quorum of owners hold the same accepted ballot and have
+//!    promised nothing since. The quorum is the same as for a prepare round.
 //! 6. After a proposal is chosen, its node holds a [`promise`]. This lets the node's next proposal
 //!    skip the prepare round.
 //!

@@ -102,8 +102,8 @@ pub enum Refused {
     UpgradeConflict(String),
     #[error(transparent)]
     Task(#[from] TaskError),
-    /// The command needs a newer version (level) of the cluster's data format, or that level cannot
-    /// be raised yet.
+    /// The command needs a newer version (level) of the cluster's data format, or it tries to raise
+    /// the level before that is possible.
     #[error("{0}; nothing was changed")]
     FormatLevel(String),
     #[error("{text}; nothing was changed")]

@@ -39,8 +39,9 @@ pub fn refused_states_bucket(register_id: BucketId) -> String {
 /// backup.
 ///
 /// More tokens may have been issued after the backup, including by an earlier restore of the same
-/// backup. So the floor is at least the current Unix time in microseconds, which grows faster than
-/// any token. Tokens stay below 2^53, so JavaScript represents them exactly.
+/// backup. To exceed those tokens, the floor is at least the current Unix time in microseconds,
+/// which grows faster than tokens are issued. Tokens stay below 2^53, so JavaScript represents them
+/// exactly.
 pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
     saved_floor.max(wall_ms.saturating_mul(1000))
 }
@@ -161,8 +162,8 @@ impl RegisterRow {
         self.content_type = Some(content_type.to_owned());
         self.content_encoding = Some(encoding.to_owned()).filter(|encoding| !encoding.is_empty());
 
-        // Embed the state as JSON only if it round-trips byte for byte. That excludes line breaks,
-        // because a backup stores each row on one line.
+        // Embed the state as JSON only if it round-trips byte for byte. It must also have no line
+        // breaks, because a backup stores each row on one line.
         let round_trips = |json: &&RawValue| {
             json.get().len() == body.0.len() && !json.get().contains(['\n', '\r'])
         };

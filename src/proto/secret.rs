@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 /// A secret, such as a password or a signing key.
 // Secrets are stored in the cluster's replicated metadata. If you add a field of this type, keep it
-// out of API responses, the audit log and backups. Also add it to the list of secrets that support
-// bundles are checked for.
+// out of API responses, the audit log and backups. Also add it to `Secrets` in the diagnostics
+// crate, which checks that no support bundle contains a secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub struct Secret(String);

@@ -44,7 +44,7 @@ impl Addresses {
     }
 
     /// The IP addresses in the setting `cluster_names`. Such an address can move between nodes, so
-    /// no node announces it as a node address.
+    /// no node announces it as its own address.
     pub fn floating_ips(&self) -> Vec<IpAddr> {
         self.configuration
             .current()

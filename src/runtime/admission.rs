@@ -1,6 +1,6 @@
 //! Limits a node's concurrent work: running requests, memory for request bodies, key listings,
 //! streams and long jobs. A permit is released when dropped. The task that does the work holds the
-//! permit, so the permit outlives a client that disconnects.
+//! permit, so the work still counts after its client disconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +23,9 @@ use ringfort_base::limits::{
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
 
-/// The limit on concurrent event streams, which is enough for a few programs per operator. The
-/// console's live streams have a separate pool, so neither kind of stream starves the other.
+/// The limit on concurrent event streams, which is enough for a few programs per operator. The live
+/// streams that update the console's pages have a separate pool, so neither kind of stream starves
+/// the other.
 pub const EVENT_STREAMS_MAX: usize = 64;
 /// The limit on concurrent log searches. Each reads the disk and briefly uses a CPU core.
 const LOG_SEARCHES_MAX: usize = 4;
@@ -36,16 +37,16 @@ pub const CONTROL_SOCKET_STREAMS_MAX: usize = CONTROL_SOCKET_CONNECTIONS_MAX / 2
 /// many clients retry immediately. Without the queue, an overloaded node would spend most of its
 /// time on refusals.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a device's request waits for that device's earlier requests. A device may send its
-/// whole backlog after an outage.
+/// How long a request from a single client (a device, user or visitor) waits behind that client's
+/// earlier requests. The wait is long, because a device may send its whole backlog after an outage.
 const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The limit on concurrent key listings. Each scans all partitions and occupies a thread. Further
 /// listings wait.
 const KEY_LISTINGS_MAX: usize = 32;
-/// The limit on concurrent row requests, which other nodes send for their key listings. These
-/// requests have their own pool. If they shared the pool for local listings, two nodes with full
-/// pools would deadlock.
+/// The limit on concurrent row requests, with which other nodes fetch keys for their listings.
+/// These requests do not share the pool for local listings. Otherwise two nodes with full pools
+/// would deadlock: the listings of each would wait for rows from the other.
 const PEER_ROW_REQUESTS_MAX: usize = 32;
 /// The limit on concurrent exports, imports and integrity checks. Long jobs must leave threads for
 /// short work.
@@ -68,7 +69,7 @@ pub struct LongRequestPermit {
 
 pub struct Permits {
     pub connection_limits: ConnectionLimits,
-    /// One permit for each connection of a client.
+    /// One permit per client connection.
     pub connection_permits: Arc<Semaphore>,
     /// The quota of each device or token on this node.
     pub shares: Shares,
@@ -287,7 +288,7 @@ impl Permits {
             share_permit = Some(permit);
         }
 
-        // Refuse the request if the process was frozen while the request waited for the share. See
+        // Refuse the request if the process was frozen during the wait for `share_permit`. See
         // `wait_in_queue` for the reason.
         if pulse::pause_count() != pause_count_before {
             return Err(NodeError::Busy);

@@ -11,8 +11,8 @@ use ringfort_observe::alarm::Subject;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarm {
     pub name: String,
-    /// The class of the app objects that have the alarm.
-    /// `None` if the app has raised the alarm for the whole cluster.
+    /// The class of the app's stateful objects that have raised the alarm. `None` if the app has
+    /// raised the alarm for the whole cluster.
     pub class: Option<String>,
     pub text: String,
     /// What an operator should do about the alarm.
@@ -28,8 +28,7 @@ pub struct ObjectIdPage {
 }
 
 pub trait AppAlarms: Send + Sync {
-    /// Whether the running app's manifest lacks an alarm with this name. False if no app is
-    /// running.
+    /// Whether an app is running and its manifest declares no alarm with this name.
     fn is_undeclared(&self, name: &str) -> bool;
 
     fn list(&self) -> Vec<AppAlarm>;

@@ -1,6 +1,6 @@
 //! A time budget that throttles all background work that reads stored data. Each step of such work
-//! is charged its elapsed time. So the work slows down when requests keep the processor or the disk
-//! busy.
+//! is charged its elapsed time. When requests keep the processor or the disk busy, steps take
+//! longer and cost more, so fewer of them run.
 
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,8 @@ use ringfort_base::time;
 pub enum Priority {
     /// Repairs a replica or frees disk space.
     Urgent,
-    /// Checks data that should be intact. Routine work also waits while urgent work is more than
-    /// half of `BURST` ahead of its budget.
+    /// Checks data that should be intact. Routine work yields to urgent work: it waits while urgent
+    /// work has used more than half of its `BURST`.
     Routine,
 }
 
@@ -28,7 +28,8 @@ const BURST: Duration = Duration::from_secs(5);
 /// The maximum charge for one step. A longer step indicates a stalled disk or a suspended machine.
 const CHARGE_MAX: Duration = Duration::from_secs(1);
 
-/// For each priority, the time up to which its budget is already spent.
+/// For each priority, the time up to which its budget is already spent. For example, 10 ms of
+/// urgent work advance `urgent` by 30 ms.
 #[derive(Debug)]
 struct SpentUntil {
     urgent: Instant,

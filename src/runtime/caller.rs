@@ -58,7 +58,7 @@ pub struct Caller {
 /// changes are based.
 pub struct BaseState {
     pub state: Arc<State>,
-    /// Whether one of the caller's commands has changed something.
+    /// Whether one of the caller's commands has changed the control state since this snapshot.
     pub has_caller_made_changes: AtomicBool,
 }
 
@@ -109,9 +109,10 @@ impl Caller {
         }
     }
 
-    /// Returns a copy of this caller that uses optimistic concurrency control. A command of the
-    /// copy is refused if the definition that it replaces has changed since `state`. Take the
-    /// snapshot `state` before reading anything that the commands depend on.
+    /// Returns a copy of this caller that uses optimistic concurrency control. If the copy submits
+    /// a command that replaces a definition (of a bucket, for example), that definition must be
+    /// unchanged since `state`. Otherwise the command is refused. Take the snapshot `state` before
+    /// reading anything that the commands depend on.
     #[must_use]
     pub fn based_on(&self, state: Arc<State>) -> Self {
         Self {
@@ -200,7 +201,7 @@ impl Caller {
     }
 
     /// Returns a hash of the token's name, which identifies the token in stored keys. The token's
-    /// id is unsuitable for that, because a restore assigns new ids.
+    /// id is unsuitable for that, because restoring a backup assigns new ids.
     pub fn token_identity(&self) -> Option<u64> {
         self.token_id
             .map(|_| ringfort_base::checksum::sha256_u64(&[self.name.as_bytes()]))
@@ -226,8 +227,8 @@ impl Caller {
             None => String::new(),
         };
 
-        // The discriminant of `via` is safe to store: the audit log's hash chain already requires
-        // it to be stable.
+        // The namespace is stored, so the discriminant of `via` must never change. The audit log's
+        // hash chain already requires that.
         [
             &[self.via as u8],
             self.name.as_bytes(),
@@ -277,8 +278,8 @@ impl Caller {
                 .all(|area| matches!(area.resource(), AreaResource::Sink(_)))
     }
 
-    /// Requires read access to the key for a patch that bounds a counter (`least` or `most`). The
-    /// success or failure of such a patch reveals the counter's value.
+    /// If a patch sets a bound on a counter (`least` or `most`), requires read access to the key.
+    /// The success or failure of such a patch reveals the counter's value.
     pub fn check_may_bound_counter(
         &self,
         action: &Action,

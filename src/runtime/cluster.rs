@@ -60,7 +60,7 @@ pub struct NodeIdentity {
 pub trait LogClock: Send + Sync {
     /// Returns the timestamp for an outgoing message.
     fn next_timestamp(&self) -> u64;
-    /// Advances the clock, so that lines logged after this call sort after the timestamp `stamp`.
+    /// Advances the clock past `stamp`, so that later log lines get a higher timestamp.
     fn observe(&self, stamp: u64);
 }
 
@@ -95,7 +95,7 @@ pub struct Cluster {
     /// difference is large enough for an alarm.
     pub clock_behind_ms: AtomicU64,
     version_clock: clocks::VersionClock,
-    /// The channel for the results of each forwarded write, by write id.
+    /// The result channel of each `PendingForward`, by write id.
     forwarded_writes: Mutex<BTreeMap<u64, mpsc::Sender<ForwardReply>>>,
     next_write_id: AtomicU64,
     /// The nodes that did not respond to a request, each with the end of its
@@ -162,7 +162,8 @@ impl Cluster {
 
     /// Whether this node may serve the partitions that it owns. The node must hold all data that it
     /// has acknowledged. Also, its copy of the control state (the Raft-replicated metadata) must
-    /// include the partition layout that the node last adopted.
+    /// have caught up with the partition layout that the node last adopted, and need no migration
+    /// from an older format.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         if self.control.departure_reason.get().is_some() || !self.has_all_acknowledged_data() {
@@ -221,10 +222,10 @@ impl Cluster {
             .insert(node, time::mono() + UNRESPONSIVE_PERIOD);
     }
 
-    /// Encodes a request about a partition. `purge_floor` is how far the partition's tombstones had
-    /// been purged when the request's objects were read. The receiver uses it to refuse copies that
-    /// predate a later purge (see `proto::cluster::purge`). `time_left_ms` is the time left until
-    /// the request's deadline.
+    /// Encodes a request about a partition. `purge_floor` is the partition's counter of tombstone
+    /// purges, as of when the request's objects were read. A receiver with a higher floor refuses
+    /// the objects, because they could resurrect a deleted value (see `proto::cluster::purge`).
+    /// `time_left_ms` is the time left until the request's deadline.
     pub fn encode_request(
         &self,
         view: &View,
@@ -260,8 +261,8 @@ impl Cluster {
         };
 
         // Prefix the request with the position of this node's Raft log, so that the receiver can
-        // detect a forked log. This view of the control state is at least as new as the view that
-        // the request was built from.
+        // detect a forked log. The position comes from the current view of the control state, which
+        // is at least as new as the view that the request was built from.
         let view = self.control.view();
         let body_with_history = HistoryMark::of(&view.state.sections.history, view.required_index)
             .map(|mark| mark.prepend_to(body.as_ref()));
@@ -359,8 +360,8 @@ impl Cluster {
     }
 
     /// Whether anything arrived from a node recently, on any connection. Traffic is a better sign
-    /// of life than gossip. A node that cannot receive messages sends little gossip, but it still
-    /// sends pings on its connections.
+    /// of life than gossip. For example, a node that can send but not receive produces little
+    /// gossip, but still sends pings on its connections.
     pub fn has_recent_traffic(&self, from: NodeId) -> bool {
         let idle_time = self
             .transport
@@ -387,8 +388,8 @@ impl Cluster {
     /// that id.
     pub fn register_forwarded_write(self: &Arc<Self>) -> PendingForward {
         let write_id = self.next_write_id.fetch_add(1, Ordering::Relaxed);
-        // The channel needs a slot for each owner that may be tried. A partition that is moving
-        // between nodes has both its old and its new owners.
+        // The channel needs a slot for each owner that may be tried. That is up to twice the
+        // replica count, because a partition that is moving has both its old and its new owners.
         let (sender, results) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
         self.forwarded_writes.lock().insert(write_id, sender);
 
@@ -414,7 +415,7 @@ impl Cluster {
     /// Records a hint that `node` missed a write to `key`. The key's value is sent to that node
     /// when it is reachable again.
     pub fn record_hint(&self, node: NodeId, key: &IndexKey) {
-        // The background task of `Handoff` saves the hint to disk.
+        // This only queues the hint in memory. A background task (`Handoff`) saves it to disk.
         self.hints.record(node, key);
     }
 

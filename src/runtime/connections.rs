@@ -70,7 +70,7 @@ fn connections_max(
     let limit_by_memory =
         usize::try_from(memory_bytes.unwrap_or(0) / MEMORY_DIVISOR / BYTES_PER_CONNECTION)
             .unwrap_or(CONNECTIONS_MAX);
-    // A low limit on open files is split evenly between connections and other files.
+    // If the reserve would take more than half of the open files, connections still get half.
     let limit_by_files = open_files_max
         .saturating_sub(OPEN_FILES_RESERVE)
         .max(open_files_max / 2);

@@ -164,16 +164,16 @@ impl Control {
 
     /// Changes the control state with optimistic concurrency control. Runs `check` on the latest
     /// state, and then runs `change` with a copy of `caller`. Commands that are submitted with that
-    /// copy are conditional on the checked state. If the first command conflicts with a concurrent
-    /// change, both closures run again.
+    /// copy are conditional on the checked state. If a command conflicts with a concurrent change
+    /// and `change` has changed nothing yet, both closures run again.
     pub async fn edit<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,
         check: impl Fn(&State) -> Result<(), NodeError>,
         change: impl Fn(Caller) -> F,
     ) -> Result<T, NodeError> {
-        // Each request checks for a leader while it waits for the lock. Without a majority, all
-        // waiting requests then fail together, instead of timing out one after another.
+        // Each edit keeps checking for a leader while it waits for the lock. So if no leader can be
+        // elected, all waiting edits fail together, instead of timing out one after another.
         let mut lock_future = pin!(self.edit_lock.lock());
         let _guard = loop {
             self.catch_up_after_election().await?;
@@ -292,8 +292,8 @@ impl Control {
         .map(drop)
     }
 
-    /// Fails if any member is not up. A node that is down may not know that the last upgrade was
-    /// finalized. It could still roll back to a release that cannot read the new format.
+    /// Fails if any member is not up. A node that is down may have missed that the last upgrade
+    /// became final. That node could still roll back to a release that cannot read the new format.
     fn check_all_members_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());
@@ -348,7 +348,7 @@ impl Control {
         }
     }
 
-    /// Like [`Self::recheck_access`], for a credential without its caller.
+    /// Like [`Self::recheck_access`], but takes the caller's credential.
     pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
         self.check_membership()?;
         if credential.is_valid(&self.state(), WallTime::now().as_millis()) {

@@ -28,8 +28,8 @@ const DRILL_FILE_BYTES_MAX: u64 = 1024;
 /// The environment variable that names the drill file.
 pub const DRILL_FILE_VAR: &str = "RINGFORT_TEST_CUT_FILE";
 
-/// A log storm (the keyword `storm=`) reads the clock once per this many lines. At the highest rate
-/// that tests use, that is 100 readings a second.
+/// A log storm (the keyword `storm=`) reads the clock once per this many lines. So even the highest
+/// rate that tests use needs only 100 readings a second.
 const STORM_BATCH_LINES: u32 = 1000;
 
 /// Starts to poll the drill file, if the environment names one. A missing file injects nothing. The

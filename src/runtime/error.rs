@@ -1,4 +1,4 @@
-//! [`NodeError`] explains why a node refuses a request. Errors have separate variants if callers
+//! [`NodeError`] explains why a node refuses a request. Two errors get separate variants if callers
 //! must react to them differently. Each message states whether anything was changed.
 
 use std::borrow::Cow;
@@ -72,10 +72,11 @@ pub enum NodeError {
     ReplaceStopped(Box<NodeError>),
     #[error("the deployment stopped halfway ({}); apply the same package again to finish it", message::cause(.0))]
     DeploymentStopped(Box<NodeError>),
-    /// A call of one of the deployed app's stateful objects failed.
+    /// A method call on one of the deployed app's stateful objects failed.
     #[error(transparent)]
     AppObject(#[from] ObjectError),
-    /// A restore skipped `count` keys. `named` lists the first few of them, each with its reason.
+    /// Restoring a backup skipped `count` keys. `named` lists the first few of them, each with its
+    /// reason.
     #[error(
         "the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}",
         named.join(". ")
@@ -93,7 +94,7 @@ pub enum NodeError {
     BadContentType(#[from] BadContentType),
     #[error("{field}: {reason}; nothing was changed")]
     OutOfRange { field: &'static str, reason: String },
-    /// The write does not apply to the stored value, for example because its condition fails.
+    /// The write cannot be applied to the stored value, for example because its condition fails.
     #[error("{0}; nothing was changed")]
     Refused(#[from] Refusal),
     /// A patch is malformed, or is invalid for its bucket.
@@ -176,8 +177,8 @@ pub enum NodeError {
         "machine `{0}` is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
     )]
     StillUp(String),
-    /// A node is not removed or replaced yet, because it may come back soon. A removed node can
-    /// never rejoin, and a replaced node would lose its data when it comes back.
+    /// The request to remove or replace a node is refused, because the node may come back soon. A
+    /// removed node can never rejoin, and a replaced node would lose its data when it comes back.
     #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why, *attempt))]
     MayReturn {
         name: String,
@@ -449,8 +450,8 @@ impl From<StoreError> for NodeError {
             StoreError::Corrupt { detail } => Self::Corrupt { detail },
             StoreError::Busy => Self::Busy,
             StoreError::TooLarge { len } => Self::TooLarge { len },
-            // The data was read before this partition's last purge of tombstones. A retry reads it
-            // again.
+            // The data to store was read before this partition's last purge of tombstones, so it
+            // may be stale. `Busy` asks for a retry, which reads the data again.
             StoreError::BelowPurgeFloor => Self::Busy,
             StoreError::NoSpace => Self::NoSpace,
             StoreError::FilesMissing => Self::FilesGone,

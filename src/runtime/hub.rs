@@ -46,7 +46,8 @@ pub struct HubClient {
 }
 
 /// Why a request to the hub has failed. The field `ignored` names a cluster-wide proxy or CA
-/// setting that this machine ignored for the request.
+/// setting that this machine did not use for the request, because the setting could expose the
+/// token in `hub_url`.
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
     #[error("{}", describe_failure(&format!("{address}: {cause}"), *ignored))]
@@ -153,8 +154,8 @@ impl HubClient {
     pub fn probe(&self) -> Result<String, HubError> {
         self.request_check_in(Method::GET, Bytes::new())?;
 
-        // Also check that `hub_url` names the API port. On a hub of release 0.5.0, the port for web
-        // pages accepts check-ins too, but serves no files.
+        // Also check that `hub_url` names the hub's API port, and not its port for web pages. On a
+        // hub of release 0.5.0, both ports accept check-ins, but only the API port serves files.
         let offers_endpoint = self.server_at("v1/files/offers?limit=1");
         let head = offers_endpoint.request_once(
             Method::GET,
@@ -309,7 +310,7 @@ fn file_advice(status: StatusCode, is_blocked: bool) -> String {
 }
 
 fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, InvalidResponse> {
-    // serde would also deserialize the struct from a JSON array.
+    // Require a JSON object, because serde would also deserialize the struct from an array.
     let is_object = bytes.trim_ascii_start().starts_with(b"{");
     let response = match serde_json::from_slice::<WireResponse>(bytes) {
         Ok(response) if is_object && response.hub >= 1 => response,

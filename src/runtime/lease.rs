@@ -1,6 +1,6 @@
 //! A scheduled task runs on one node at a time, under a lease. This module lets the thread that
 //! writes the task's data check that lease. The thread must check before each write, because the
-//! store does not enforce fencing tokens.
+//! store would accept a write from an expired lease holder (it checks no fencing tokens).
 
 use std::time::Duration;
 

@@ -68,7 +68,7 @@ pub struct Runtime {
     /// The first phase of a shutdown. The node stops taking new work: `readyz` answers 503, and
     /// streams end.
     pub stopping: ShutdownSignal,
-    /// The second phase of a shutdown, which begins when no request is left. Gossip and the
+    /// The second phase of a shutdown, which begins when no request is in flight. Gossip and the
     /// recording of logs and metrics run until this phase begins.
     pub closing: ShutdownSignal,
 }

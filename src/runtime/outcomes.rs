@@ -116,8 +116,8 @@ impl Default for OutcomeCounters {
 }
 
 impl OutcomeCounters {
-    /// Counts an outcome. Its labels must be names that exist in the cluster, never unchecked text
-    /// from a request.
+    /// Counts an outcome `count` times. Its labels must be names that exist in the cluster, never
+    /// unchecked text from a request.
     pub fn add(&self, outcome: &Outcome<'_>, count: u64) {
         if count == 0 {
             return;
@@ -140,8 +140,9 @@ impl OutcomeCounters {
         totals.add(count, outcome.duration);
     }
 
-    /// Counts an outcome only if its series already exists, and returns whether it was counted. So
-    /// the caller has to validate labels only for a new series.
+    /// Counts an outcome only if its series already exists, and returns whether it was counted. An
+    /// existing series has valid labels, so the caller has to validate them only if this returns
+    /// false.
     pub fn add_if_series_exists(&self, outcome: &Outcome<'_>) -> bool {
         let hash = outcome.hash(self.seed);
         let mut totals_by_hash = self.totals_by_hash.lock();

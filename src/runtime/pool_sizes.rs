@@ -4,9 +4,10 @@
 
 /// The maximum number of requests that run at once. Further requests are queued.
 pub const REQUESTS_MAX: usize = 1024;
-/// The size of the request queue. Further requests get 503 at once, because they would time out.
+/// The size of the request queue. Further requests get a 503 at once, because they would time out
+/// in a longer queue.
 pub(crate) const QUEUED_REQUESTS_MAX: usize = 10_000;
-/// The limit on the total memory of all small request bodies.
+/// The limit on the total memory of all request bodies of up to `SMALL_BODY_BYTES_MAX`.
 pub(crate) const SMALL_BODY_BYTES_IN_FLIGHT_MAX: usize = 32 * 1024 * 1024;
 /// The limit on the total memory of all other request bodies.
 pub(crate) const LARGE_BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;

@@ -75,7 +75,7 @@ pub struct Settings {
     pub outbound: Arc<calls::OutboundConnector>,
     /// The directory from which sources (scheduled imports) may read files.
     pub import_dir: Option<PathBuf>,
-    /// The size limit of change logs. `None` means a share of the disk.
+    /// The size limit of change logs. If `None`, the limit is a fraction of the disk's size.
     pub change_log_bytes_max: Option<u64>,
     /// The browser origins that may call the data API (CORS).
     pub cors_origins: Vec<String>,
@@ -85,7 +85,8 @@ pub struct Settings {
     pub token_bytes_per_hour: u64,
     /// The schedule of backups to a local directory, whether configured or default.
     pub local_backups: Option<Schedule>,
-    /// The interval of automatic backups. It is set even if this machine creates no backups.
+    /// The interval of automatic backups. Unlike `local_backups`, it is available even if this
+    /// machine creates no backups.
     pub backup_interval: Duration,
     /// The size limit of the default backup directory.
     pub backup_space_limit: DiskShare,
@@ -121,8 +122,8 @@ pub struct Settings {
 
 impl Settings {
     /// The settings as configured, including the server addresses that are disabled on a restored
-    /// copy. Use the result only for display, or for what an admin needs on a copy: signing in, and
-    /// reading backups.
+    /// copy. Use the result only for display, or for the two things that must work even on a copy:
+    /// signing in, and reading backups.
     pub fn configured(&self) -> &Self {
         self.after_promotion.as_deref().unwrap_or(self)
     }
@@ -131,7 +132,8 @@ impl Settings {
     /// connections. Subsystems then behave as if no server were configured.
     fn isolated(self, data_dir: &Path) -> Self {
         Self {
-            // A directory outside the data directory may be shared with the original cluster.
+            // Keep local backups only if they go into the data directory. Any other directory may
+            // be shared with the original cluster.
             local_backups: self
                 .local_backups
                 .clone()
@@ -390,7 +392,8 @@ fn compute_settings(
         });
 
     // A relative `backup_dir` from the cluster's settings is resolved against the data directory.
-    // One from the machine's file is resolved against the working directory, for compatibility.
+    // If it comes from the machine's file, it is resolved against the working directory, for
+    // backward compatibility.
     let base_dir = if config.is_set_by_cluster("backup_dir") {
         data_dir
     } else {

@@ -36,8 +36,8 @@ use ringfort_proto::access::fleet::{RateLimiter, WriteQuotaLimiter};
 const MIB: usize = 1024 * 1024;
 /// Bytes that a write takes on disk in addition to its key and value.
 pub const WRITE_OVERHEAD_BYTES: usize = 256;
-/// The maximum number of idle shares that are retained for heavy writers. Other shares are dropped
-/// when idle, which resets their write quota.
+/// The maximum number of heavy writers whose shares are retained while idle. Any other share is
+/// dropped when idle, which resets its used write quota.
 const HEAVY_WRITERS_MAX: usize = 16_384;
 /// A caller is a heavy writer once it has used 1/N of its write quota, where N is this divisor.
 const HEAVY_WRITER_DIVISOR: u64 = 64;
@@ -51,8 +51,8 @@ pub enum Pool {
     Requests,
     /// Long polls and streams.
     Waits,
-    /// Watches (subscriptions to a bucket's changes). A watch is charged only to the caller that
-    /// started it.
+    /// Watches (subscriptions to a bucket's changes). If several callers share a watch, only the
+    /// caller that started it is charged.
     Watches,
     /// Bytes of request bodies of up to `SMALL_BODY_BYTES_MAX`.
     SmallBodies,
@@ -124,8 +124,9 @@ impl ShareLimits {
             large_bodies: LARGE_BODY_BYTES_IN_FLIGHT_MAX / 4,
             // This is enough for the largest batch response.
             responses: RESPONSE_BYTES_IN_FLIGHT_MAX / 4,
-            // This is twice the number of connections that a download manager opens. The margin is
-            // for broken connections, which count until the node detects them.
+            // This is twice the number of parallel connections that a typical download manager
+            // opens. The margin is for broken connections, which count against the limit until the
+            // node detects them.
             downloads: 32,
             uploads: 8,
             app_calls: 16,
@@ -156,8 +157,8 @@ impl ShareLimits {
     fn of_all_visitors(connections_max: usize, node_waits_max: usize) -> Self {
         Self {
             requests: REQUESTS_MAX.min(connections_max.div_ceil(4)),
-            // This limit is unused, because a visitor's request releases its slot as soon as its
-            // app call is queued.
+            // Visitors need no combined limit here, so this value is unused. A visitor's request
+            // stops counting as running as soon as its app call is queued.
             running_requests: 0,
             waits: node_waits_max.div_ceil(4),
             watches: 16,
@@ -176,8 +177,8 @@ impl ShareLimits {
             requests: seven_eighths(connections_max).max(QUEUED_REQUESTS_MAX),
             running_requests: seven_eighths(REQUESTS_MAX),
             waits: seven_eighths(node_waits_max),
-            // The node allows 64 watches in total. Tracking which devices are online may need 16 of
-            // them.
+            // The node allows 64 watches in total. This limit leaves room for the 16 that the node
+            // may need to track which devices are online.
             watches: 40,
             small_bodies: seven_eighths(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
             large_bodies: seven_eighths(LARGE_BODY_BYTES_IN_FLIGHT_MAX),
@@ -472,9 +473,9 @@ impl Share {
         self.charge_quota(0)
     }
 
-    /// Fails if a file exceeds the remaining write quota. Otherwise its upload would use up the
-    /// quota and then fail. If the file will fit later, the error holds the time to wait. This
-    /// check charges nothing.
+    /// Fails if a file exceeds the remaining write quota. Without this check, the upload would use
+    /// up the quota and then fail. If the file will fit later, the error holds the time to wait.
+    /// This check charges nothing.
     pub fn check_fits_quota(&self, bytes: u64) -> Result<(), NodeError> {
         let bytes_per_hour = self.limiters.lock().bytes_per_hour;
         let quota_limiter = self.limiters.lock().write_quota;

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use ringfort_base::checksum;
 
-/// The top 24 bits of a visitor's 64-bit owner id. They let another node recognise a visitor from
-/// the id alone.
+/// The top 24 bits of the number in `ShareOwner::Visitor`. They let another node recognise a
+/// visitor from that number alone.
 const VISITOR_PREFIX: u64 = 0x76_6973;
-/// The top 24 bits of a user's 64-bit owner id.
+/// The top 24 bits of the number in `ShareOwner::User`.
 const USER_PREFIX: u64 = 0x75_7372;
 const HASH_BITS: u32 = 40;
 
@@ -76,8 +76,8 @@ fn with_prefix(prefix: u64, hash: u64) -> u64 {
     prefix << HASH_BITS | hash >> (u64::BITS - HASH_BITS)
 }
 
-/// Whether `owner_id` belongs to a user or a visitor. An owner id is the number in a [`ShareOwner`]
-/// plus 1.
+/// Whether `owner_id` belongs to a user or a visitor. An owner id is the number in a
+/// [`ShareOwner`], plus 1 to make it non-zero.
 pub fn is_browser_id(owner_id: u64) -> bool {
     [USER_PREFIX, VISITOR_PREFIX].contains(&(owner_id.saturating_sub(1) >> HASH_BITS))
 }

@@ -21,8 +21,8 @@ pub trait Subsystem: Send + Sync {
         Vec::new()
     }
 
-    /// Counts that are monitored for lasting changes, such as the number of online devices. The
-    /// diagnostics subsystem reports such changes.
+    /// Current counts, such as the number of online devices. The diagnostics subsystem monitors
+    /// them, and reports any lasting rise or fall.
     fn monitored_counts(&self) -> Vec<(Series, u64)> {
         Vec::new()
     }

@@ -30,7 +30,7 @@ pub const OPERATIONS: [(Operation, &str); OPERATION_COUNT] = [
 /// The number of HTTP status classes: 1xx to 5xx.
 const STATUS_CLASS_COUNT: usize = 5;
 
-/// The latency histogram reaches 2^23 microseconds (8.4 s).
+/// The latency histogram covers latencies up to 2^23 microseconds (8.4 s).
 const LATENCY_POWERS_OF_TWO: usize = 23;
 /// The number of histogram buckets per power of two. This limits the error of a quantile to 12.5 %.
 const BUCKETS_PER_POWER: usize = 4;

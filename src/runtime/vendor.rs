@@ -222,8 +222,8 @@ impl VendorServer {
         let list = String::from_utf8_lossy(&list);
         let normalized_list = without_version_prefixes(&list);
 
-        // File names are relative to the list's URL after redirects. The query is cut off because
-        // it may contain slashes.
+        // File names are relative to the list's URL after redirects. Remove that URL's query,
+        // because a slash in it would be mistaken for the end of the directory.
         let releases = parse_manifest(
             normalized_list.as_deref().unwrap_or(&list),
             final_url.split('?').next().unwrap_or_default(),
@@ -260,8 +260,9 @@ impl VendorServer {
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
     /// appended. Blocks.
     pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), VendorError> {
-        // S3 and Azure also sign the path of a presigned URL. So append the name to such a URL only
-        // if its path ends with a slash, which denotes a directory.
+        // A URL with a query counts as presigned. S3 and Azure include the path in the signature,
+        // so changing the path would invalidate it. Append the name to a presigned URL only if its
+        // path ends with a slash, which denotes a directory.
         let (path, query) = self
             .url
             .split_at(self.url.find('?').unwrap_or(self.url.len()));

@@ -149,8 +149,8 @@ impl CrashReportDir {
         data_dir::write_atomically(&self.path(id, UNDELIVERED_EXTENSION), b"")
     }
 
-    /// Removes the mark of [`Self::mark_undelivered`]. If that fails, the report is sent again,
-    /// which is harmless.
+    /// Removes the marker file that [`Self::mark_undelivered`] created. If that fails, the report
+    /// is sent again, which is harmless.
     pub fn mark_delivered(&self, id: &CrashId) {
         let _missing = fs::remove_file(self.path(id, UNDELIVERED_EXTENSION));
     }

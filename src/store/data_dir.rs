@@ -33,15 +33,15 @@ pub struct DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        // An empty lock file marks a clean stop. If the truncation fails, `is_torn_copy` may later
-        // mistake a clean copy for a torn copy.
+        // An empty lock file marks a clean stop. If the truncation fails, `is_torn_copy` may
+        // wrongly report that a later copy of this directory was made while the node was running.
         let _best_effort = self.lock.set_len(0);
     }
 }
 
 /// Whether this directory was copied while a node ran in it, so that its files are from different
-/// moments. A running node stores its lock file's inode number in that file. In a copy, the stored
-/// number differs from the actual number.
+/// moments. While a node runs, its lock file contains the file's own inode number. A copy of the
+/// file has a different inode, so the two numbers no longer match.
 pub fn is_torn_copy(dir: &Path) -> bool {
     let path = dir.join("LOCK");
     let recorded_inode = fs::read_to_string(&path)
@@ -59,11 +59,11 @@ const SUBDIRS: [&str; 8] = [
 impl DataDir {
     /// Creates missing directories, restricts their permissions and takes the lock.
     ///
-    /// The directory must belong to this process's user or to root. Any other owner would be unable
-    /// to read the node's files, but able to replace them. Root is allowed because it can replace
-    /// any file anyway, and because Kubernetes mounts volumes as root-owned and group-writable. The
-    /// node cannot change the mode of a root-owned directory, so it restricts the subdirectories
-    /// instead.
+    /// The directory must belong to this process's user or to root. Any other user who owned the
+    /// directory could replace the node's files, even without permission to read them. Root is
+    /// allowed because it can replace any file anyway, and because Kubernetes mounts volumes as
+    /// root-owned and group-writable. The node cannot change the mode of a root-owned directory, so
+    /// it restricts the subdirectories instead.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io_error = |path: &Path| {
             let path = path.to_owned();
@@ -147,7 +147,8 @@ pub fn refuse_root_in_foreign_dir(dir: &Path) -> Result<(), DataDirError> {
     let release_paths =
         release_dirs.flat_map(|release_dir| [release_dir.join("ringfort"), release_dir]);
 
-    // Strip a trailing slash, which would hide a symbolic link.
+    // `components` strips a trailing slash, with which `symlink_metadata` would follow a symbolic
+    // link.
     for path in [dir.components().collect::<PathBuf>()]
         .into_iter()
         .chain(standard_entries)

@@ -28,8 +28,8 @@ pub trait DiskFile: Send + 'static {
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Returns the number of bytes written, which may be less than `bytes.len()`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
-    /// Makes written data durable. After an error the state of that data is unknown, so never
-    /// retry.
+    /// Makes written data durable. Never retry after an error: the data may be lost even if the
+    /// retry succeeds.
     fn sync_data(&self) -> io::Result<()>;
     /// Extends the file with reserved blocks that read as zeros, without writing them.
     fn allocate(&self, _size: u64) -> io::Result<()> {

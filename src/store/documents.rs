@@ -1,7 +1,7 @@
 //! A *document* is configuration whose versions each take effect at a scheduled time. The file
-//! `documents` in the data directory identifies the newest version that this node has served, by
-//! its effective time. The file prevents an isolated node from serving an older version after its
-//! clock is set back.
+//! `documents` in the data directory stores the effective time of the newest version that this node
+//! has served. The file prevents an isolated node from serving an older version after its clock is
+//! set back.
 
 use std::path::Path;
 use std::{fs, io};
@@ -17,8 +17,9 @@ const CHECKSUM_TAG: &[u8] = b"served documents";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct ServedWatermark {
-    /// The cluster's *seal* is the time up to which the history of documents is final. This counts
-    /// the resets of the seal before this record was written. A later reset invalidates the record.
+    /// The cluster's *seal* is the time up to which the history of documents is final. This field
+    /// is the number of times that the seal had been reset when the watermark was written. A later
+    /// reset invalidates the watermark.
     pub seal_reset_count: u64,
     /// The effective time of the newest version that this node has served.
     pub effective_from_ms: u64,

@@ -2,8 +2,8 @@
 //! with `corrupt` until they have been copied back from other replicas, or an operator has accepted
 //! the loss. All other keys are served as usual.
 //!
-//! Salvaging a damaged table of the LSM tree reveals only the key range of the lost data. The
-//! resulting gaps are *unverified*. The *scrub*, a background check of all stored data, narrows
+//! When a table of the index's LSM tree is damaged, only the key range of the lost data is known at
+//! first. Such gaps are *unverified*. The *scrub*, a background check of all stored data, narrows
 //! them later. It compares the stored keys with the partition's *summary*: Merkle trees and key
 //! counts of everything that was written. Only the buckets and Merkle leaves that differ remain in
 //! the gap.
@@ -13,9 +13,9 @@
 //! ```
 //! The range bounds and the list of gaps are encoded as base64url.
 //!
-//! Releases before 0.6.0 know only `ranges`. If the lost data held newer versions of some keys,
-//! those releases would serve the outdated values. A file with such a gap therefore omits `ranges`,
-//! which makes those releases refuse the file.
+//! Releases before 0.6.0 read only `ranges`, and ignore `Gap::may_be_outdated`. They would serve
+//! outdated values from a gap with that flag. If any gap has the flag, the file therefore omits
+//! `ranges`, which makes those releases refuse the file.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -312,7 +312,8 @@ impl Gaps {
         self.update(|gaps| gaps.retain(|gap| gap.extent != GapExtent::Unverified))
     }
 
-    /// Removes each listed gap, except for its parts in the buckets that are listed with it.
+    /// Removes the gaps in `gaps_to_close`. Each gap is paired with a list of buckets, in which its
+    /// parts stay open.
     pub(crate) fn close(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
         self.update(|gaps| {
             for (gap, open_buckets) in gaps_to_close {

@@ -6,9 +6,9 @@
 //! ```text
 //! NODE-SEGMENT = (length u16 little-endian · index key)…
 //! ```
-//! There is no checksum. Instead, an index key begins with a partition number that is derived from
-//! the rest of the key. A damaged key usually has the wrong number, and is skipped. Undetected
-//! damage costs only one needless read.
+//! There is no checksum, because an index key is partly self-checking: it begins with a partition
+//! number that is derived from the rest of the key. A damaged key usually fails this check, and is
+//! skipped. Undetected damage costs only one needless read.
 
 use std::io::Write;
 use std::path::PathBuf;

@@ -5,8 +5,8 @@
 //! authority), `node.pem` and `node.key` (the certificate for other nodes, see [`peer`]),
 //! `server.pem` (the certificate for clients, see [`server`]) and `operators` (emergency logins for
 //! when the node cannot start, see [`operators`]). The flag `born` in `node.json` records that the
-//! first start finished. Until then the journals (write-ahead logs) may be created. Afterwards a
-//! missing journal means data loss, and the node refuses to start.
+//! first start finished. While the flag is false, startup creates any missing journal (write-ahead
+//! log). Once it is true, a missing journal means data loss, and the node refuses to start.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -287,8 +287,8 @@ pub fn format_level(dir: &Path) -> FormatLevel {
 }
 
 /// Raises the data directory's format level. Call this before storing data of that level, so that
-/// an older release does not mistake the data for damage. Fails with [`IdentityError::NeedsNewerRelease`] if
-/// the running release does not support the level.
+/// an older release does not mistake the data for damage. If the running release does not support
+/// the level, still records it, and then fails with [`IdentityError::NeedsNewerRelease`].
 pub fn record_format_level(dir: &Path, format: &StoredLevel) -> Result<(), IdentityError> {
     let _guard = WRITE_LOCK.lock();
     if let Some(identity) = read(dir)?
@@ -361,9 +361,10 @@ fn create_certificates(identity: &Identity) -> Result<[(&'static str, String); 4
     ])
 }
 
-/// Returns the parameters of the authority's certificate. It never expires, whatever the clock
-/// showed at its creation. Clients trust it until they remove it. Every call must return the same
-/// parameters, so that issued certificates match the authority.
+/// Returns the parameters of the authority's certificate. The certificate never expires, whatever
+/// the clock showed at its creation, so clients trust it until they remove it. `parse_issuer`
+/// rebuilds the authority from these parameters. They must therefore never change for a given
+/// `name`, or newly issued certificates would not match the authority.
 fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.distinguished_name.push(DnType::CommonName, name);

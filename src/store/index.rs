@@ -1,7 +1,8 @@
 //! The storage index is a sorted map from keys to objects. An object holds a key's encoded values
-//! and a checksum. Each change is first made durable in the journal (the write-ahead log), so only
-//! a checkpoint waits for the index's own disk writes. [`fjall`] is the LSM tree. [`chunks`] stores
-//! the chunks of uploaded files outside that tree. [`memory`] replaces both in tests.
+//! and a checksum. Each change is first made durable in the journal (the write-ahead log). Writers
+//! therefore do not wait for the index to reach the disk; only a checkpoint of the journal does.
+//! [`fjall`] is the LSM tree. [`chunks`] stores the chunks of uploaded files outside that tree.
+//! [`memory`] replaces both in tests.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -140,9 +141,8 @@ pub trait Index: Send + Sync + 'static {
     fn add_garbage(&self, bytes: u64);
     /// The garbage that was added since the index last reclaimed space.
     fn garbage_bytes(&self) -> u64;
-    /// Restores the [`Self::garbage_bytes`] of the previous process. This spares the index from
-    /// measuring the garbage in all tables at startup, which it otherwise does if any table
-    /// contains a deletion.
+    /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, the index
+    /// measures the garbage in all tables at startup if any table contains a tombstone.
     fn restore_garbage(&self, bytes: u64);
     /// Tells the index whether disk space is short. If it is, the index reclaims even small amounts
     /// of garbage.
@@ -150,7 +150,7 @@ pub trait Index: Send + Sync + 'static {
     /// Bytes on disk.
     fn disk_bytes(&self) -> u64;
     /// The files that are needed to open the index again. The index may delete a listed file at any
-    /// time. But if a later call still lists a missing file, something other than the index has
-    /// removed it.
+    /// time, but then stops listing it. So if a file is missing and a later call still lists it,
+    /// something other than the index has removed it.
     fn files(&self) -> Vec<PathBuf>;
 }

@@ -83,14 +83,14 @@ pub struct RecoveryReport {
     pub replayed_records: u64,
     /// The number of the last complete group.
     pub last_group: u64,
-    /// An unfinished last group that recovery truncated. This is normal after a power cut during a
-    /// write.
+    /// A partially written (torn) last group that recovery removed. This is normal after a power
+    /// cut during a write.
     pub truncated_group: Option<TruncatedGroup>,
     /// Descriptions of the repaired damage, other than the normal effects of a power cut.
     pub repairs: Vec<String>,
 }
 
-/// An unfinished last group that recovery removed.
+/// A partially written (torn) last group that recovery removed by overwriting it with zeros.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TruncatedGroup {
     pub group_number: u64,

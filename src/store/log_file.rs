@@ -133,8 +133,8 @@ impl Writer {
         self.buffer.clear();
 
         if write_result.is_err() {
-            // The file may end in a partial line, and `open_block` includes lines that were not
-            // written.
+            // Reload the state from disk. The file may end in a partial line, and `open_block`
+            // counts lines that were not written.
             self.reopen_segment()?;
         }
         write_result
@@ -219,8 +219,8 @@ impl Drop for Writer {
 }
 
 /// Opens a segment for appending, truncates a torn line and adds any missing index entries. Returns
-/// the segment file, the index file and the block to fill next. That is the last block if it is
-/// less than half full, or else a new one.
+/// the segment file, the index file and the block to fill next. The segment's last block is reused
+/// if it is less than half full; otherwise a new block starts.
 fn open_segment(
     dir: &Path,
     segment_start: u64,

@@ -1,7 +1,7 @@
 //! The file `journal/marks` stores this node's replication progress (its "marks"). It holds the
-//! adopted layout (the assignment of partitions to owners), the partitions that were merged from
-//! other owners, and the progress of tombstone purging. The small file is replaced atomically and
-//! durably.
+//! adopted layout (the assignment of partitions to owners), the partitions whose data this node has
+//! merged from other owners, and the progress of tombstone purging. The small file is replaced
+//! atomically and durably.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -28,8 +28,9 @@ const CHECKSUM_TAG: &[u8] = b"marks";
 pub struct Marks {
     /// The version of the adopted layout. This node refuses requests that carry an older version.
     pub adopted_layout_version: u64,
-    /// The partitions whose data this node has merged from other owners. The value identifies the
-    /// set of owners at the time of the merge: it is the layout version that introduced that set.
+    /// The partitions whose data this node has merged from other owners. The map's value identifies
+    /// the partition's set of owners at the time of the merge. It is the version of the layout that
+    /// introduced that set.
     pub merged_partitions: BTreeMap<PartitionId, u64>,
     /// Identifies the node's latest run, and rises with every start. It is the wall-clock time in
     /// milliseconds, or the previous value plus one if that is higher.
@@ -37,9 +38,9 @@ pub struct Marks {
     /// For each other node, the partitions in which it missed writes. Only releases before 0.5.0
     /// recorded these hints here. Anti-entropy repairs those partitions.
     pub legacy_hints: BTreeMap<NodeId, BTreeSet<PartitionId>>,
-    /// The purge floor of each partition: a number that rises with each purge of tombstones. Each
-    /// transfer of data carries the floor at the time when the data was read. A transfer with a
-    /// lower floor is refused, because its values may have been deleted since. See
+    /// The purge floor of each partition: a number that rises with each purge of tombstones. A node
+    /// that sends data attaches the floor that it had when it read the data. The receiver refuses a
+    /// floor below its own, because the values may have been deleted since. See
     /// `proto::cluster::purge`.
     pub purge_floors: BTreeMap<PartitionId, u64>,
     /// The highest timestamp among the purged tombstones of each partition.

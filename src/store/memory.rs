@@ -3,16 +3,18 @@
 //! to each other how far their journals are durable, and a starting node compares its journals with
 //! what its peers recorded.
 //!
-//! For each local journal, the file holds its id and any position that peers have yet to confirm.
-//! It records any loss that still needs a refill (copying the lost data back from peers). It also
-//! holds the positions that peers reported. Those change with every write, so they are saved
-//! lazily. The file is replaced atomically and durably.
+//! The file holds each local journal's id, and the journal's position at startup until the check
+//! has passed. It records any loss that still needs a refill (copying the lost data back from
+//! peers). It also holds the positions that peers reported for their own journals. The peers'
+//! positions change with every write, so they are saved lazily. The file is replaced atomically and
+//! durably.
 //!
 //! If the file is missing or damaged, the journals get new ids. Peers still have the old ids, so
 //! the next check detects the mismatch.
 //!
-//! The empty file `journal/loss-accepted` lets the current refill finish even if its source
-//! replicas are incomplete. It is a separate file so that older releases can still read `memory`.
+//! The empty file `journal/loss-accepted` lets the current refill finish even if the replicas that
+//! it copies from are incomplete. This flag is a separate file so that older releases can still
+//! read `journal/memory`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,8 +39,9 @@ pub struct JournalState {
     /// A random id. It is replaced once lost data has been refilled.
     pub journal_id: u64,
     /// The number of the last durable commit group (batch of records) at startup. It is retained
-    /// until the durability check passes. If the node restarts earlier, the check still uses this
-    /// number, so that newer writes cannot hide a loss.
+    /// until the durability check passes. If the node restarts before then, the check still uses
+    /// this number. Groups written after a loss could otherwise make the journal look as long as
+    /// the peers remember it.
     pub unconfirmed_group: Option<u64>,
 }
 
@@ -60,7 +63,7 @@ pub struct DurabilityState {
     pub raft_journal: JournalState,
     /// A loss that still needs a refill.
     pub loss: Option<Loss>,
-    /// Whether the node has lost votes or log entries of the Raft group that holds the cluster's
+    /// Whether the node has lost Raft votes or Raft log entries. The Raft group holds the cluster's
     /// configuration.
     pub has_lost_raft_state: bool,
     /// The durable positions that peers reported.
@@ -127,8 +130,8 @@ impl DurabilityFile {
         ))
     }
 
-    /// Lets the refill finish even if the source replicas are incomplete. This lasts until the
-    /// refill is done. Blocks.
+    /// Lets the current refill finish even if the replicas that it copies from are incomplete. The
+    /// flag is cleared when the refill is done. Blocks on disk I/O.
     pub fn accept_loss(&self) -> io::Result<()> {
         data_dir::write_atomically(&self.path.with_file_name(LOSS_ACCEPTED_FILE), &[])?;
         self.is_loss_accepted.store(true, Ordering::Relaxed);

@@ -1,18 +1,20 @@
 //! Reads and writes the keys of a node's partitions, on top of the journal (the write-ahead log),
 //! the overlay and the index (an LSM tree).
 //!
-//! A write is appended to the journal. It also stays in the partition's overlay, an in-memory map,
-//! until it is applied to the index. A read returns only durable data. A read-modify-write starts
-//! from the newest version, even if that is not durable yet. This is safe because the journal
-//! preserves the order of versions. [`Store::update`] holds the partition's lock while it reads the
-//! old value, computes the new one and queues it.
+//! A write is appended to the journal. The write also stays in the partition's overlay, an
+//! in-memory map, until it is applied to the index. A read returns only durable data. A
+//! read-modify-write starts from the newest version, even if that is not durable yet. This is safe
+//! because the journal preserves order: the result cannot become durable before the version that it
+//! is based on. [`Store::update`] holds the partition's lock while it reads the old value, computes
+//! the new one and queues it.
 //!
 //! Each write has a unique id, its *dot*. A dot consists of a counter and an *actor* (this node's
 //! random writer id).
 //!
 //! A *purge* permanently removes tombstones, and raises a per-partition counter, the *purge floor*.
 //! A peer attaches its floor to the data that it sends. Data with a lower floor than ours is
-//! refused, because it may have been deleted since the peer read it.
+//! refused. It may have been deleted since the peer read it, and the tombstone that would override
+//! it may be gone.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -74,7 +76,7 @@ pub enum StoreError {
         "the key's values together have {len} bytes, more than one record may have; nothing was stored"
     )]
     TooLarge { len: usize },
-    /// The sender's purge floor is too low. It read the data before this partition's latest
+    /// The sender's purge floor is too low. The sender read the data before this partition's latest
     /// tombstone purge, so the data may have been deleted since.
     #[error("what came is older than what was purged here since; nothing was stored")]
     BelowPurgeFloor,
@@ -236,9 +238,10 @@ struct OverlayEntry {
     sequence: Sequence,
     /// The encoded object with its checksum, or `None` for a removal.
     object: Option<RecordBytes>,
-    /// The version of this key in the index. It is `Unknown` if the overlay held an earlier version
-    /// when this entry was added. That earlier version may never reach the index: the journal may
-    /// refuse it, or a newer version in the same batch may supersede it.
+    /// The version in the index that this entry will replace. It is `Unknown` if the key was not
+    /// read, or if the overlay already had an entry for the key. That earlier entry may never reach
+    /// the index: the journal may refuse it, or a newer version in the same index batch may
+    /// supersede it.
     indexed_version: PreviousVersion,
     /// This version's cost against the overlay's size limit.
     charged_bytes: usize,
@@ -268,7 +271,7 @@ struct Shared<I> {
     /// The partitions whose caches were enlarged for a purge, least recently enlarged first.
     enlarged_cache_partitions: Mutex<Vec<PartitionId>>,
     /// Each partition's totals and Merkle hashes. This field must be declared, and thus dropped,
-    /// before `index`. Its files are in the index's directory.
+    /// before `index`, because the summaries' files are in the index's directory.
     summaries: Summaries,
     index: I,
     /// The key ranges that the index may have lost.
@@ -278,8 +281,8 @@ struct Shared<I> {
     change_log_events: logs::ChangeLogEvents,
     field_indexes: Arc<fields::FieldIndexes>,
     /// Set when the journal has refused a write that another node may already have received. The
-    /// actor must then stop writing. Its next version would claim to include the refused write,
-    /// which this node does not have.
+    /// actor (this node's writer id) must then stop writing. Its next version of the key would
+    /// claim to supersede the refused write, although this node does not have that write.
     is_actor_blocked: AtomicBool,
     /// Whether the store's files were removed or renamed. A restart would then lose new writes.
     are_files_missing: AtomicBool,
@@ -342,8 +345,9 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Switches to a new actor (writer id), and waits until the id is durable. The node must call
-    /// this before it drops keys. An actor may write a key only while the node still has that
-    /// actor's earlier versions of the key. After an error, the old actor remains in use.
+    /// this before it drops keys. The reason is that a new version supersedes all earlier versions
+    /// by the same actor, so the node must still have them. After an error, the old actor remains
+    /// in use.
     pub async fn renew_actor(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
@@ -444,9 +448,9 @@ impl<D: Disk, I: Index> Store<D, I> {
             Decision::AwaitDurable(output) => {
                 return Ok((self.barrier_unless_durable(&partition, key)?, output));
             }
-            // A new write must not be based on a state that lacks a refused write. Checking
-            // `is_actor_blocked` under the partition's lock ensures this, because the flag is set
-            // before refused writes leave the overlay.
+            // If the journal has refused a write, `old_object` may lack it, and the same actor must
+            // not write again. The flag is set before refused writes leave the overlay. So this
+            // check, under the partition's lock, cannot miss a refusal that affected `old_object`.
             Decision::Store(..) | Decision::LogAndStore(..)
                 if origin == Origin::Local && self.is_actor_blocked() =>
             {
@@ -485,8 +489,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         origin: Origin,
         key: &IndexKey,
     ) -> Result<(MutexGuard<'_, Partition>, Option<Object>), StoreError> {
-        // Fail even if nothing would be written. Success would make the caller count this node as a
-        // durable replica.
+        // Fail even if the change would turn out to write nothing. Success would make the caller
+        // count this node as a durable replica.
         self.check_writable()?;
 
         let partition = self.shared.lock(key.partition());
@@ -602,8 +606,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.summaries
     }
 
-    /// Whether a partition's Merkle tree can be compared with those of other replicas. It must
-    /// include all local writes, and no write may be recent enough to be still in flight.
+    /// Whether a partition's Merkle tree can be compared with those of other replicas. The tree
+    /// must include all local writes. The last write must also be old enough to have reached the
+    /// other replicas.
     pub fn is_merkle_tree_stable(&self, partition: PartitionId) -> bool {
         let are_writes_applied = self.shared.lock(partition).overlay.is_empty();
         are_writes_applied && self.summaries().is_quiet(partition)

@@ -241,7 +241,7 @@ fn remove_keys(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
 }
 
 /// Returns the position of the index in `index_dir`: the first journal group that it may lack. The
-/// flag is true if the saved summaries match the index exactly.
+/// returned `bool` is true if the saved summaries match the index exactly.
 fn position_of_index(
     index_dir: &Path,
     checkpoint_group: Option<u64>,
@@ -256,9 +256,9 @@ fn position_of_index(
     }
 }
 
-/// Records in the index's tables that they include all journal groups before `next_group`. The
-/// tables may record an earlier position if the latest groups changed no key. In that case only the
-/// saved summaries have the current position.
+/// Records in the index's tables that they include all journal groups before `next_group`. This is
+/// needed before the saved summaries are removed. If the latest groups changed no key, only the
+/// summaries have the current position, and the tables have an earlier one.
 fn advance_position(
     index_dir: &Path,
     checkpoint_group: Option<u64>,

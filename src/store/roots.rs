@@ -1,6 +1,6 @@
-//! Detects directories that were removed or renamed while the node runs. Writes to them would
-//! succeed, but the next startup would not find the data. This module also detects the loss of
-//! individual files that the next startup needs.
+//! Detects directories that were removed or renamed while the node runs. Writes to their open files
+//! would still succeed, but the next startup would not find the data. This module also detects the
+//! loss of individual files that the next startup needs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,8 +11,8 @@ use crate::index::fjall::CURRENT_FILE;
 use crate::marks;
 use crate::partition::files::NeededFiles;
 
-/// The paths are relative to the data directory. The directory `index` is not watched, because it
-/// may be rebuilt.
+/// The directories that are checked for loss, relative to the data directory. The directory `index`
+/// is not watched, because it may be rebuilt.
 const WATCHED_DIRS: [&str; 3] = ["", JOURNAL_DIR, "identity"];
 const JOURNAL_DIR: &str = "journal";
 
@@ -41,9 +41,9 @@ impl WatchedDirs {
     /// The first watched directory that is missing or was replaced. A directory that cannot be
     /// checked counts as present.
     ///
-    /// A missing journal (write-ahead log) directory is an exception: [`WatchedFiles`] reports its
-    /// files as lost. Startup recovers from a missing journal directory just as from missing
-    /// journal files.
+    /// A missing journal (write-ahead log) directory is not reported here, because startup recovers
+    /// from it just as from missing journal files. [`WatchedFiles`] reports the files of that
+    /// directory as lost.
     pub fn first_lost(&self, data_dir: &Path) -> Option<PathBuf> {
         for (name, recorded_id) in &self.0 {
             let path = data_dir.join(name);
@@ -78,8 +78,9 @@ impl WatchedFiles {
     /// The first needed file that is missing or was replaced. A file that cannot be checked counts
     /// as present.
     ///
-    /// The node itself may remove files during the check. To exclude those, `list_needed` is called
-    /// before and after the check, and a file is reported only if both lists have it.
+    /// The node itself may remove files during the check. Those files are not lost. To exclude
+    /// them, `list_needed` is called before and after the check, and a file is reported only if
+    /// both lists have it.
     pub fn first_lost(&mut self, list_needed: impl Fn() -> NeededFiles) -> Option<LostFile> {
         let needed_before = list_needed();
         self.0.retain(|path, _| {

@@ -3,9 +3,9 @@
 //! executable. `slots/state.json` records which release runs. The final fallback is the "installed
 //! program": the executable that the operator installed manually.
 //!
-//! A new release is on trial (probation) until the launcher process approves it. The number of
-//! trial starts is limited. Each one is counted on disk beforehand, so the limit holds even if the
-//! release crashes the whole machine.
+//! A new release is on trial (probation) until the launcher (the node's first process) approves it.
+//! The number of trial starts is limited. Each start is counted on disk before it happens, so the
+//! limit holds even if the release crashes the whole machine.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -151,7 +151,7 @@ pub fn rollback_release(data_path: &Path) -> Option<String> {
 
     // The previous release must be able to read the data. The last step of an upgrade raises the
     // data's format level (format version). If the process stopped just after that step, `previous`
-    // is still set.
+    // is still set, although that release cannot read the new format.
     let can_read_data =
         FormatLevel::of_release(&previous) >= identity::format_level(&data_path.join("identity"));
     can_read_data.then_some(previous)
@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(super::roll_back(data_path, "why").unwrap(), None);
     }
 
-    /// The file must stay readable across releases.
+    /// Older and newer releases must all be able to read `slots/state.json`.
     #[test]
     fn the_json_format_of_the_state_is_stable() {
         let json = r#"{"current":"0.6.0","trial":{"release":"0.7.0","starts":1,"memory":7},"refused":{"release":"0.6.5","reason":"bad"},"stopped_ms":9}"#;

@@ -4,12 +4,13 @@ use std::io;
 use std::path::Path;
 
 /// The number of free inodes below which writes are refused. The reserve is capped at a tenth of
-/// all inodes. A node needs it for the hundreds of files that it creates itself: journal segments,
-/// compaction tables, log segments and crash reports.
+/// all inodes. A node needs the reserve for the hundreds of files that it creates itself: journal
+/// segments, compaction tables, log segments and crash reports.
 const INODE_RESERVE: u64 = 512;
 /// The storage index (an LSM tree) stops checkpointing below this many free inodes, because a
-/// checkpoint creates several files. The threshold is lower than `INODE_RESERVE` because a
-/// checkpoint also frees old journal segments.
+/// checkpoint creates several files. The threshold is lower than `INODE_RESERVE`, so that
+/// checkpoints continue while writes are refused: a checkpoint also frees inodes, by releasing old
+/// journal segments.
 const CHECKPOINT_INODES_MIN: u64 = 32;
 
 /// The free and total space of a file system.
@@ -53,7 +54,7 @@ impl Space {
 pub fn measure(path: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(path)?;
     let blocks_to_bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-    // A file system that allocates inodes on demand, such as btrfs, reports 0 of 0.
+    // A file system that allocates inodes on demand, such as btrfs, reports a total of 0.
     let inodes = (stat.f_files > 0).then_some(Inodes {
         free: stat.f_favail,
         total: stat.f_files,

@@ -19,7 +19,7 @@ const CHECKSUM_TAG: &[u8] = b"local tasks";
 pub struct LocalTasks {
     pub tasks: Shared<Tasks>,
     /// The revision of the cluster's task definitions that `tasks` reflects. Just after startup,
-    /// this may be newer than the node's replica of the cluster metadata.
+    /// the node's replica of the cluster metadata may still have an older revision.
     pub synced_revision: u64,
 }
 

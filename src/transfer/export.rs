@@ -1,7 +1,7 @@
-//! Streams a bucket in key order as NDJSON or CSV, read from a quorum of replicas. Each chunk is
-//! encoded on a blocking thread. No thread waits while the client reads the chunk. If a row cannot
-//! be exported, the export aborts instead of skipping it. A CSV export reads the bucket twice,
-//! because its header lists the columns of all rows.
+//! Streams a bucket in key order as NDJSON or CSV, read from a quorum of replicas. The output is
+//! produced in chunks. Each chunk is encoded on a blocking thread, which is released before the
+//! client reads the chunk. If a row cannot be exported, the export aborts instead of skipping it. A
+//! CSV export reads the bucket twice, because its header lists the columns of all rows.
 
 use std::io;
 use std::sync::Arc;
@@ -70,8 +70,8 @@ impl Exports {
         }
     }
 
-    /// Starts an export of the keys that begin with `prefix`. An error while reading the first
-    /// chunk is returned. A later error aborts the stream.
+    /// Starts an export of the keys that begin with `prefix`. Returns an error if the first chunk
+    /// cannot be produced. An error in a later chunk aborts the stream.
     pub async fn export(
         &self,
         bucket_name: &str,

@@ -247,7 +247,8 @@ impl Imports {
             .state()
             .check_holds_no_app_objects(bucket_name)?;
 
-        // Refuse early if busy, but do not hold a permit during a slow upload.
+        // Refuse the import before the upload if no permit is free. Release the permit at once, so
+        // that a slow upload does not hold it.
         drop(self.permits.acquire_long_job()?);
         let file = self.disk.spool_to_file(body).await;
         // Check access before returning an upload error. The upload may have been aborted because
@@ -258,8 +259,8 @@ impl Imports {
         // keys that are missing from its file.
         drop(scanned_file.take_file_keys());
 
-        // Check again. A mirror may have started to use the bucket during the upload, and a
-        // mirror's bucket is read-only for other writers.
+        // Check again that the bucket is writable. A mirror may have started to use the bucket
+        // during the upload, and a mirror's bucket is read-only for other writers.
         self.control.view().check_writable(bucket_name)?;
         let import = self
             .prepare(caller, bucket_name, scanned_file, None)
@@ -632,8 +633,8 @@ impl FileScan {
         xxh3_64_with_seed(key, self.digest_seed)
     }
 
-    /// Refuses a file with too few valid rows. If the user chose no key column, also refuses a file
-    /// whose first column repeats a value.
+    /// Refuses a file with too few valid rows. If the user chose no key column, the first column is
+    /// the key, and a repeated value in it also causes a refusal.
     fn check(&self, parse_options: &ParseOptions) -> Result<(), FileRefusal> {
         if let Some(RowError {
             line,

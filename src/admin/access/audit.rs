@@ -29,7 +29,7 @@ impl From<Anchor> for AuditPosition {
 /// A page of entries of an audit chain, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPage {
-    /// The newest discarded entry. The retained entries begin right after it.
+    /// The position just before the oldest retained entry. Older entries have been discarded.
     pub anchor: AuditPosition,
     pub entries: Vec<AuditEntryView>,
     /// The newest entry of the chain.

@@ -3,8 +3,8 @@
 //! authority (CA) issues the node's own certificate, for all of the node's names and addresses.
 //! That certificate is reissued before it expires, and when the names change.
 //!
-//! A certificate must parse and match its key. It must also be valid now, unless a function's
-//! comment states otherwise.
+//! A certificate is served only if it parses and matches its private key. It must also be within
+//! its validity period, unless a function's comment says otherwise.
 
 pub mod uploaded;
 

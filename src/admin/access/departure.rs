@@ -16,10 +16,10 @@ use std::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A peer's claim that this node was removed may be false. For example, after a mistaken disaster
-/// recovery on one node, that node sends the claim to all healthy nodes. So the claim alone does
-/// not delete the CA key: this node must also have had no contact with the Raft group for this
-/// long.
+/// This node believes a peer's claim that it was removed only after this long without contact with
+/// the Raft group. The claim alone must not delete the CA key, because it may be false. For
+/// example, a node on which disaster recovery was run by mistake tells all healthy nodes that they
+/// were removed.
 const RAFT_CONTACT_LOST_MIN: Duration = Duration::from_secs(10);
 
 /// Contact with the Raft leader refutes a peer's claim that this node was removed. The contact must
@@ -27,7 +27,7 @@ const RAFT_CONTACT_LOST_MIN: Duration = Duration::from_secs(10);
 /// removal.
 const REFUTATION_DELAY_MIN: Duration = Duration::from_secs(5);
 
-/// Why this node is no longer a member, if an earlier run recorded that.
+/// Why this node is no longer a member, if that was recorded before this process started.
 pub fn recorded_reason(data_dir: &Path) -> OnceLock<String> {
     removed::reason(&data_dir.join("identity"))
         .map(OnceLock::from)

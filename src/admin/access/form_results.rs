@@ -22,7 +22,7 @@ use ringfort_runtime::error::NodeError;
 const RESULT_TTL: Duration = Duration::from_secs(60);
 const RESULTS_MAX: usize = 64;
 /// The timeout for fetching a result from another node. The other node removes the page when it
-/// responds, so a timeout loses the page. This timeout is therefore longer than for other peer
+/// responds, so a timeout loses the page. This timeout is therefore longer than that of other peer
 /// queries.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -11,7 +11,8 @@ use ringfort_base::rng;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// The limit on concurrent hashes. Each takes 19 MiB and a processor for tens of milliseconds.
+/// The limit on concurrent hashes. Each uses 19 MiB of memory and one CPU core for tens of
+/// milliseconds.
 const CONCURRENT_HASHES_MAX: usize = 2;
 /// The limit on queued hashes, about a second of work. Further requests get status 503. One IP
 /// address cannot fill the queue, because its sign-in attempts are throttled before they reach this

@@ -1,7 +1,6 @@
 //! An operator is a user who has a password and the right to view the node's status. This module
-//! copies the operators to the file `identity/operators`, at startup and after each change. When
-//! the node cannot start, a rescue console is served instead. It uses that file to sign operators
-//! in.
+//! copies the operators to the file `identity/operators`, at startup and after each change. A node
+//! that cannot start serves only a rescue console, which uses that file to sign operators in.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -58,7 +58,7 @@ impl Refusals {
         }
     }
 
-    /// Summarizes the refused requests of the last minute, if they are a large share of all
+    /// Summarizes the refused requests of the last minute, if they are a large fraction of all
     /// requests.
     pub fn alarming_refused_share(&self) -> Option<RefusedShare> {
         let request_count = self.telemetry.data_requests_total();

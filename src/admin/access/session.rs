@@ -1,8 +1,8 @@
 //! Signs users in with a password or a one-time link. The first user signs up with the claim code,
 //! a secret that the node logs while it has no users. [`ringfort_proto::access::throttle`] slows
-//! down guessing. Checking an unknown user name takes as long as checking a known one. Throttling
-//! never locks a user out completely: the user can still sign in from another IP address, and
-//! always from the node's own machine.
+//! down guessing. Checking an unknown user name takes as long as checking a known one, so timing
+//! does not reveal which users exist. Throttling never locks a user out completely: the user can
+//! still sign in from another IP address, and always from the node's own machine.
 
 use std::net::IpAddr;
 
@@ -286,8 +286,8 @@ impl Access {
         }
     }
 
-    /// Starts a session. `verified_hash` is the password hash that the sign-in has verified, if
-    /// any. Fails if the user's password hash has changed since then.
+    /// Starts a session. `verified_hash` is the user's password hash at the time of the credential
+    /// check. If it is given, the call fails unless the user still has that hash.
     async fn begin_session(
         &self,
         user: &str,

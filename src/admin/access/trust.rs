@@ -73,8 +73,8 @@ pub struct TrustService {
 }
 
 /// Whether the cluster has a second machine, or has invited one. Invites count because a joining
-/// machine receives the CA's private key. That key would let it impersonate any node whose key is
-/// not pinned yet.
+/// machine receives the CA's private key. With the CA's key, it could impersonate any node whose
+/// public key is not pinned yet.
 fn has_peers(state: &State) -> bool {
     state.members.len() > 1 || !state.invites.is_empty()
 }
@@ -234,8 +234,9 @@ impl TrustService {
     /// Performs this node's part of the current replacement step.
     ///
     /// `verified_step` identifies the last step that this process has checked against the files in
-    /// `identity/`. It holds the new CA's SHA-256 and the step. It is not persisted, because after
-    /// a restart the files may come from a snapshot and need a new check.
+    /// `identity/`. It holds the new CA's SHA-256 and the step. It is not persisted, so the files
+    /// are checked again after each restart. They may have been restored from a snapshot in the
+    /// meantime.
     async fn perform_current_step(
         &self,
         verified_step: &mut Option<([u8; 32], TrustStep)>,

@@ -3,7 +3,8 @@
 //! signed with zipsign.
 //!
 //! The signature also covers the original file name, so one release cannot be passed off as
-//! another. That name is derived from the archive's content, so the upload may have any name.
+//! another. The verification reconstructs that name from the archive's top-level directory, so the
+//! uploaded file may have any name.
 
 use std::fs::{File, Permissions};
 use std::io::{Read, Seek};

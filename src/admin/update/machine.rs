@@ -71,10 +71,10 @@ const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum length of the error message from a failed preflight check.
 const REASON_BYTES_MAX: usize = 500;
 
-/// Returns a lower bound on the time since an upgrade started. The result must not be too high,
-/// even after a clock jump, because closing the rollback window cannot be undone. If
-/// `started_at_ms` came from a wrong clock, returns this process's `uptime`. The upgrade is at
-/// least that old, because it restarted the process.
+/// Returns a lower bound on the time since an upgrade started. An overestimate, such as after a
+/// clock jump, would close the rollback window early, and that cannot be undone. If `started_at_ms`
+/// came from a wrong clock, returns this process's `uptime`. The upgrade is at least that old,
+/// because it restarted the process.
 fn upgrade_age(
     started_at_ms: u64,
     trusted_time: ExpiryTime,
@@ -127,8 +127,8 @@ impl UnreachablePeers {
     }
 }
 
-/// Returns the release that a rollback would return to, if this machine can run it. It must be the
-/// launcher's own release, or a newer release in a slot.
+/// Returns the release that a rollback would return to, if this machine can run it. The machine can
+/// run the launcher's own release, and any newer release that is stored in a slot.
 fn local_previous_release(
     rollout: &Rollout,
     data_dir: &Path,
@@ -177,8 +177,8 @@ impl UpgradeService {
             worker::run_blocking("reading which release runs", read_slots).await?;
 
         let has_previous_release = previous_release.is_some();
-        // Do not write the slots' state file during probation, because the launcher writes that
-        // file when probation ends.
+        // Record the rollback target in the slots' state file. Skip this during probation
+        // (`slots.trial`), because the launcher writes the same file when probation ends.
         if slots.previous != previous_release && slots.trial.is_none() {
             self.update_slots(|slots| slots.previous = previous_release)
                 .await?;
@@ -569,8 +569,8 @@ impl UpgradeService {
         let program = slots::program_path(self.disk.dir(), release);
         if release == launcher_version || !program.exists() {
             // The launcher's own release needs no check, because it has already run on this
-            // machine. That release always starts from the launcher's executable, even if a refused
-            // upload has left a slot with the same version.
+            // machine. A refused upload may have left a slot with the same version, but that slot
+            // is never run: the release always starts from the launcher's executable.
             return Ok(());
         }
 
@@ -663,8 +663,9 @@ impl Worker<RolloutWorkerState> for UpgradeService {
             .await
         {
             Ok(delay) if delay > CHECK_INTERVAL => {
-                // Forget which peers were unreachable. They are not monitored during a long delay,
-                // so one could recover unnoticed.
+                // Forget which peers were unreachable, because they are not monitored during a long
+                // delay. A peer could recover and fail again, and would seem to have been down the
+                // whole time.
                 worker_state.unreachable_peers = UnreachablePeers::default();
                 Wake::ControlChangeOrTick(delay)
             }

@@ -43,7 +43,7 @@ const INSTALL_FAILURE_PATH: &str = "/run/ringfort-update/failure";
 /// The first release whose launcher lets a newer launcher take over.
 const FIRST_RELEASE_WITH_TAKEOVER: &str = "0.6.0";
 
-/// Names the failed activity in error messages.
+/// The operation that error messages name when this upgrade fails.
 const UPGRADE_ACTIVITY: &str = "updating the installed program";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -321,8 +321,8 @@ fn link_signed_file(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Runs `program version --json`, and returns the release of that executable. The installed program
-/// normally delegates commands to a newer executable in a slot. It does not delegate here, because
-/// it inherits the worker's environment variables.
+/// normally delegates commands to a newer executable in a slot, which would report its own release.
+/// Here the program inherits the worker's environment variables, and they turn that delegation off.
 async fn query_release(program: &Path) -> Result<String, NodeError> {
     #[derive(Deserialize)]
     struct VersionOutput {

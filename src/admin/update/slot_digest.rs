@@ -1,6 +1,6 @@
 //! Checks that a slot (the directory of one release) holds exactly the release file that is being
 //! rolled out. A slot is named only by its version number, so it may hold a different build of the
-//! same version. Such a build remains from an upload that was cancelled or rolled back.
+//! same version. Such a build can be left over from an upload that was cancelled or rolled back.
 
 use std::fs;
 use std::io;

@@ -26,8 +26,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const WILDCARD_PATH: &str = "/app/{*path}";
-/// The app's root needs a second route without a trailing slash. A JavaScript router with the base
-/// path `/app` serves its root page at this path.
+/// The app's root is routed both as `/app/` (`APP_PREFIX`) and as `/app`. A JavaScript router with
+/// the base path `/app` serves its root page without the trailing slash.
 const ROOT_WITHOUT_SLASH: &str = "/app";
 
 pub(crate) fn routes() -> Routes {
@@ -99,9 +99,10 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let body = content_coding::decode(&mut parts.headers, encoded_body.bytes, body_bytes_max)
         .map_err(|error| coding_error_to_problem(&error, body_bytes_max))?;
 
-    // The web port serves the app's pages to browsers. Only its requests have a `PageCsp` (a
-    // Content-Security-Policy). For these requests, pass the configured public URL to the app.
-    // Behind a proxy, the app's redirects then point to the proxy.
+    // A separate port, the web port, serves the app's pages to browsers. Only requests to that port
+    // have a `PageCsp` (a Content-Security-Policy). For these requests, tell the app the configured
+    // public origin. If the node is behind a proxy, the app's redirects then point to the proxy and
+    // not to the node.
     let page_csp = parts.extensions.remove::<PageCsp>();
     let public_origin = if page_csp.is_some() {
         node.configuration.current().web.url.clone()
@@ -152,8 +153,8 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
         }
 
         // On all ports but the web port, the app shares its origin with the admin console. A script
-        // in the app's response could then use an admin's console session. So forbid browsers to
-        // execute the response on these ports.
+        // in the app's response could then use an admin's console session. So on these ports
+        // (`page_csp` is `None`), forbid browsers to execute the response.
         match page_csp {
             Some(PageCsp(policy)) => {
                 response

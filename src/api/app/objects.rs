@@ -1,7 +1,7 @@
-//! In the deployed JavaScript app, an object is a stored state with methods and a timer, like an
-//! actor. These routes call an object's method, run its timer handler, and show its state. App code
-//! calls an object through `ctx.call`. The object's id is not part of the URL path, because clients
-//! and proxies would normalize dots and slashes in the id.
+//! In the deployed JavaScript app, an object is like an actor: it has persistent state, methods and
+//! a timer. These routes call an object's method, run its timer handler, and show its state. The
+//! app's own code calls an object through `ctx.call`. The object's id is not part of the URL path,
+//! because clients and proxies would normalize dots and slashes in the id.
 //!
 //! A "turn" is one run of an object's method or of its timer handler, `wake`.
 
@@ -105,7 +105,8 @@ pub struct MethodCall {
     pub argument: Option<Box<RawValue>>,
     /// An idempotency key. If the same caller repeats a call with the same method and key, the
     /// method does not run again, and the first call's result is returned. A repeat with a
-    /// different argument fails with 409, unless the key is the id of a queue job.
+    /// different argument fails with 409. The exception is a key that is a queue job's id: a retry
+    /// of that job may send a different argument.
     #[serde(rename = "once")]
     pub idempotency_key: Option<String>,
 }
@@ -213,7 +214,8 @@ async fn run_object_turn(
     });
 
     // The node limits its concurrent requests with admission slots. Release this request's slot
-    // before waiting, so that a busy object cannot starve key-value requests.
+    // before waiting, so that a busy object cannot starve key-value requests. A request from the
+    // app itself holds no slot.
     if holds_admission_slot {
         long_poll::respond_without_slot(pending_response)
     } else {

@@ -18,8 +18,9 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// The headers that are copied from the app handler's response. Other headers are dropped, because
-/// they could make a browser execute an uploaded file as a web page.
+/// The headers that are copied from the app handler's response to the final response. All others
+/// are dropped, because a header such as `Content-Type` could make a browser execute an uploaded
+/// file as a web page.
 const FORWARDED_HEADERS: [HeaderName; 3] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,

@@ -70,8 +70,8 @@ pub(super) async fn read(
     {
         Ok(waiter) => Box::pin(request.long_poll(&bucket, waiter, wait)).await,
         Err(error) if query.bytes("wait").is_some() => Err(error.into()),
-        // The key cannot be watched. Skip the wait, because it came from a `Prefer` header, which a
-        // server may ignore.
+        // The key cannot be watched, so respond without waiting. That is allowed here: the client
+        // requested the wait only with a `Prefer` header, which a server may ignore.
         Err(_) => request.respond_now().await,
     }
 }
@@ -90,9 +90,8 @@ impl FileRequest {
             .await
     }
 
-    /// Whether the client already has `version`, according to `If-None-Match`. `version` is `None`
-    /// if the file does not exist. The client is then up to date only if it sent no
-    /// `If-None-Match`.
+    /// Whether the client already has `version`, according to `If-None-Match`. If the file does not
+    /// exist (`version` is `None`), the client is up to date only if it sent no `If-None-Match`.
     fn client_is_up_to_date(&self, version: Option<&Version>) -> bool {
         match version {
             Some(version) => etag::matches_if_none_match(&self.headers, version.etag().as_bytes()),
@@ -201,8 +200,8 @@ impl FileRequest {
             (byte_range.end - byte_range.start).into(),
         );
         headers.insert("repr-digest", header_value(&format!("sha-256=:{digest}:")));
-        // The download tool aria2 knows only this older header (RFC 3230), and uses it to verify a
-        // download.
+        // Also send the older `Digest` header (RFC 3230). The download tool aria2 verifies
+        // downloads with it, and does not support `Repr-Digest`.
         headers.insert("digest", header_value(&format!("SHA-256={digest}")));
 
         if self.method == Method::HEAD {
@@ -215,8 +214,8 @@ impl FileRequest {
             .files
             .download(self.file.clone(), version, byte_range);
         // Read the first chunk before sending the headers, so that a failure can still become an
-        // error response. A client that resumes a broken download thus learns why the download
-        // failed.
+        // error response. If a download breaks off at an unreadable chunk, the client's attempt to
+        // resume starts at that chunk, and so receives the error.
         download.fill_buffer().await?;
 
         // If a later chunk fails, the connection closes before `Content-Length` bytes are sent, so

@@ -47,8 +47,8 @@ pub(super) fn to_json(
     json
 }
 
-/// The fast path: writes a row that has a UTF-8 key and one unexpired JSON value. For any other
-/// row, writes nothing and returns `None`.
+/// The fast path: writes a row that has a UTF-8 key and one unexpired JSON value that every common
+/// parser accepts. For any other row, writes nothing and returns `None`.
 fn try_write_json_row(
     json: &mut Vec<u8>,
     listed_key: &ListedKey,

@@ -206,9 +206,10 @@ async fn run_job_command(
     let selection = body::read_json(&node, &parts.headers, body).await?;
 
     // The app (the JavaScript code that runs inside the cluster) may send this request while it
-    // runs a job. If that run repeats an enqueue request, it normally receives the saved result of
-    // the first request. Cancelling frees idempotency keys, so record the cancellation: later
-    // enqueue requests of the run must be executed.
+    // runs a job. If an earlier run of that job made the same idempotent enqueue request, this run
+    // normally gets the saved result, and nothing is enqueued. But cancelling a job frees its
+    // idempotency key, so that the job can be enqueued again. Record the cancellation, so that this
+    // run's later enqueue requests are really executed.
     if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
         && command == JobCommand::Cancel
     {

@@ -79,16 +79,16 @@ impl WebSection {
         .join(" ")
     }
 
-    /// Whether a normalized path needs no sign-in. The entry "/" makes all static files public, but
-    /// not the paths of the handler.
+    /// Whether a normalized path needs no sign-in. Listing "/" in `public_paths` makes all static
+    /// files public, but not the paths of the handler.
     pub fn is_public(&self, path: &str) -> bool {
         self.public_paths.iter().any(|entry| {
             entry_matches(entry, path) && is_handler_path(entry) == is_handler_path(path)
         })
     }
 
-    /// Whether a device may call `path`, which need not be normalized. The entry "/app" matches
-    /// both "/app" and "/app/".
+    /// Whether a device may call `path`, which need not be normalized. In `device_paths`, the entry
+    /// "/app" matches both "/app" and "/app/".
     pub(crate) fn is_open_to_devices(&self, path: &str) -> bool {
         let Some(entries) = &self.device_paths else {
             return true;

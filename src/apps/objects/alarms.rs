@@ -30,7 +30,7 @@ use ringfort_runtime::worker;
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// Counting stops at this many objects for each class and alarm.
 const COUNTED_OBJECTS_MAX: usize = 100;
-/// The number of object ids in one page of [`AppAlarms::objects`].
+/// The number of object ids in one page of `AppAlarms::list_object_ids`.
 const ID_PAGE_SIZE: usize = 1000;
 /// The `AppBehind` alarm (the app's work is delayed) is raised if a timer is overdue by more than
 /// this.

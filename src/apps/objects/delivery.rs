@@ -28,9 +28,9 @@ use ringfort_runtime::join::join_all;
 /// The maximum number of attempts to write a put whose key is changed concurrently. After the last
 /// attempt, the put stays in the object's row for a later delivery.
 const PUT_ATTEMPTS_MAX: usize = 8;
-/// The delay between delivery attempts while a single bucket is being restored. It is fixed,
-/// because the start time of such a restore is not recorded. A restore of the whole cluster uses a
-/// growing delay.
+/// The delay between delivery attempts while a single bucket is being restored. For a restore of
+/// the whole cluster, the delay grows with the time since the restore began. That is not possible
+/// for a single bucket, because the start time of its restore is not recorded.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The value of a put is not valid Base64.
@@ -81,7 +81,7 @@ fn holds_value_of_put(stored_value: &Object, put: &Put) -> bool {
 impl Objects {
     /// Returns the delay before the next delivery attempt, if every put targets a bucket that is
     /// being restored from a backup. During a restore of the whole cluster, the delay grows over
-    /// time, because each attempt writes the object's row.
+    /// time. This saves writes, since each attempt rewrites the object's row.
     pub(super) fn restore_retry_delay_ms(&self, puts: &[Put]) -> Option<u64> {
         let control_view = self.control.view();
         if puts.is_empty()
@@ -104,8 +104,9 @@ impl Objects {
     }
 
     /// Delivers the turn's puts, and returns the indexes of the delivered puts and the first error.
-    /// Puts for the same key, or the same job group of a queue, form a sequence. Sequences are
-    /// delivered concurrently. Each sequence is delivered in order, and stops at its first failure.
+    /// The puts for one key form a sequence, as do the puts for one job group (an ordered series of
+    /// jobs in a queue). Sequences are delivered concurrently. Each sequence is delivered in order,
+    /// and stops at its first failure.
     pub(super) async fn deliver_all(
         &self,
         object: &ResolvedObject,
@@ -249,9 +250,9 @@ impl Objects {
                 (Some(put_commit), Some((timestamp, _))) => {
                     put_commit.is_superseded_by(timestamp, now_ms)
                 }
-                // The put or the stored value has no timestamp. For example, a strongly consistent
-                // bucket returns no tombstone for a deleted key. A failed write condition is then
-                // the only sign that the key has changed.
+                // The put or the stored value has no timestamp. For example, a deleted key in a
+                // strongly consistent bucket has none, because the read returns no tombstone. A
+                // failed write condition is then the only sign that the key has changed.
                 _ => has_condition_failed,
             };
             let is_from_earlier_put = |stored_value: &Object| {
@@ -288,7 +289,7 @@ impl Objects {
 
     /// Assigns a timestamp (hybrid logical clock) to each put except enqueued jobs. The timestamps
     /// define the order of the puts. A put gets no timestamp while its bucket is being restored
-    /// from a backup, because the bucket's restored values do not exist yet.
+    /// from a backup, because the restore gives the bucket's values new timestamps.
     pub(super) fn assign_put_timestamps(&self, puts: &mut [Put]) {
         let control_view = self.control.view();
         if control_view.state.level() < FormatLevel::FOUR {

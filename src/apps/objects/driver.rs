@@ -33,13 +33,14 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
 
-/// The part of a written row that is not charged to the calling device's write quota, if the row's
+/// How many bytes of each row write are exempt from the calling device's write quota, if the row's
 /// bucket has a change log. The device has already been charged about this much for the request
 /// itself.
 const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
-/// The size limit of a method's output ([`ObjectChange`]). The row must fit into one stored value,
-/// and also holds the last sixteen call results to deduplicate retries. Ringfort's own JavaScript
-/// code, which wraps the method, enforces lower limits.
+/// The size limit of a method's output ([`ObjectChange`]). The output goes into the object's row,
+/// which must fit into one stored value. The row also needs room for the last sixteen call results,
+/// which deduplicate retries. Ringfort's own JavaScript code, which wraps the method, enforces
+/// lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// If the nodes' clocks disagree by more than this, a method fails when it reads the time
 /// (`me.now`).
@@ -120,9 +121,10 @@ fn prepare_enqueued_jobs(
         *key = format!("{:032x}", rng::u128().map_err(MethodError::NoRandomness)?);
     }
 
-    // If the call comes from a job and uses that job's id as its idempotency key, derive the keys
-    // from that id. Each retry of the calling job then enqueues its jobs under the same keys. All
-    // other calls keep the random keys, because their idempotency key may be reused for a new call.
+    // If the call comes from a job and uses that job's id as its idempotency key, derive the new
+    // jobs' keys from that id. Each retry of the calling job then enqueues its jobs under the same
+    // keys. Any other call keeps the random keys. Its idempotency key may later be reused for a new
+    // call, whose jobs must not be dropped as duplicates.
     if let Trigger::Call {
         method,
         once: Some(once_key),
@@ -264,9 +266,10 @@ impl Objects {
                         step = TurnStep::Read;
                         continue;
                     };
-                    // Drop the call if the caller may have timed out. This is safe, because the
-                    // method has had no effect yet. The conditional write alone would not prevent a
-                    // late commit: the caller's later calls may have left the row unchanged.
+                    // Drop the call if the caller may have timed out and sent later calls. This
+                    // call must not commit after them. The conditional write does not ensure that,
+                    // because those calls may have left the row unchanged. Dropping is safe,
+                    // because the method has had no effect yet.
                     if self.was_paused_since_arrival(call, received_at) {
                         return Err(unavailable_error("its machine was frozen"));
                     }
@@ -333,9 +336,9 @@ impl Objects {
         let result = match call.trigger {
             Trigger::Timer => self.kv.strong().read(&object.key).await,
             // This read also completes or aborts all pending Paxos writes to the row. An earlier
-            // call may have timed out with its write still pending, and this call may be meant to
-            // undo it. That write must not take effect after this call, even if this call writes
-            // nothing.
+            // call may have timed out with its write still pending, and the current call may be
+            // meant to undo that write. So the pending write must not take effect after the current
+            // call, even if the current call writes nothing.
             Trigger::Call { .. } | Trigger::Wake => {
                 self.kv.strong().read_settled_as_writer(&object.key).await
             }
@@ -349,8 +352,8 @@ impl Objects {
             // conditional write fails and the turn restarts.
             //
             // Do not speculate if the change log is full. The write would be refused before its
-            // condition is checked. The call would then fail, even if it needs no write on the
-            // up-to-date row.
+            // condition is checked. A stale row would then go unnoticed, and the call would fail
+            // even if it needs no write on the current row.
             Some(local_row) if self.kv.check_key_log_not_full(&object.key).is_ok() => turn
                 .start_from_local_row(
                     row_and_etag(local_row.as_ref()),
@@ -512,10 +515,10 @@ impl Objects {
         Ok(change)
     }
 
-    /// Checks a failure from a speculative run on the local replica's row, which may be stale.
-    /// Reads the current row, and stores it in `prefetched_row` for the next step. The failure
-    /// counts only if the local row was current. Otherwise the method must run again. Any other
-    /// outcome is returned unchanged.
+    /// Returns `outcome` unchanged, unless it is the failure of a speculative run on the local
+    /// replica's row. That row may be stale, so the current row is read and stored in
+    /// `prefetched_row` for the next step. If the local row was current, the failure counts. If it
+    /// was stale, the method must run again.
     async fn confirm_failure(
         &self,
         object: &ResolvedObject,
@@ -645,9 +648,9 @@ impl Objects {
             WriteOptions::default(),
         )?;
 
-        // Check for a full change log only before the response is decided. The later write removes
-        // the delivered puts from the row. If that write were refused, the puts would be delivered
-        // again and again.
+        // Check for a full change log only before the response is decided. After that point, the
+        // turn writes the row again to remove the delivered puts. If that write were refused, the
+        // puts would be delivered again and again.
         if !turn.is_response_decided() {
             self.kv.check_key_log_not_full(&object.key)?;
         }

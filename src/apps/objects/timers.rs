@@ -52,8 +52,9 @@ impl Objects {
 
     pub(super) async fn fire_timer(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
-        // An automatic rollback of the app requires failed calls from several senders. Use one
-        // sender id per object, so that a single failing object cannot cause a rollback.
+        // The app is rolled back automatically only if calls from several senders fail. Derive the
+        // sender id from the object's key, so that all timer runs of one object count as one
+        // sender. A single failing object then cannot cause a rollback.
         let sender_id = Some(checksum::sha256_u64(&[key.as_bytes()]));
         let call = Arc::new(ObjectCall {
             class,

@@ -67,7 +67,7 @@ impl Objects {
             error: failure.error,
         });
 
-        // The object's writes to other buckets stay in its outbox (`row.out`) for a moment after
+        // The object's writes to other buckets stay in its outbox (`row.outbox`) for a moment after
         // their delivery. So count them as undelivered only after a failure, or when they are
         // overdue.
         let is_delivery_delayed = stored_failure.is_some()

@@ -5,7 +5,7 @@
 use super::WITHHELD;
 
 /// How far to search backwards from a stack frame's position for the start of the `throw`
-/// statement. The frame's position is the last argument in that statement.
+/// statement. The frame points at the last argument in that statement, not at its start.
 const STATEMENT_BYTES_MAX: usize = 400;
 
 /// Finds the statement that creates an error just before the byte `offset` in `code`. Returns the
@@ -27,8 +27,8 @@ pub(super) fn find_template_near(code: &str, offset: usize, message: &str) -> Op
         .then(|| parts.join(WITHHELD))
 }
 
-/// Returns the constant parts of the string literal at the start of `code`. A variable part lies
-/// between any two of them. For example, `'id ' + id` yields `["id ", ""]`.
+/// Returns the constant parts of the string literal at the start of `code`. Adjacent parts are
+/// separated by a variable part. For example, `'id ' + id` yields `["id ", ""]`.
 fn constant_parts(code: &str) -> Option<Vec<String>> {
     let mut chars = code.chars();
     let quote = chars.next().filter(|quote| "\"'`".contains(*quote))?;

@@ -41,8 +41,8 @@ use ringfort_engine::wire::{
 use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
-/// The maximum number of concurrent calls in one process. This is twice the length of the call
-/// queue of one stored object (an instance of one of the app's classes).
+/// The maximum number of concurrent calls in one process. This is twice the number of calls that
+/// may wait for one stored object (an instance of one of the app's classes).
 const OPEN_CALLS_MAX: usize = 512;
 /// The maximum number of nested requests that one process may have in flight: the sum of the
 /// engine's limits for each kind of request.
@@ -56,8 +56,8 @@ const READ_CHUNK_BYTES: usize = 16 << 10;
 const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
 const TICK_INTERVAL: Duration = Duration::from_secs(2);
 /// A busy process is killed if it sends nothing for more than this many ticks. A healthy engine
-/// would have reported a call timeout by then. The limit is in ticks instead of elapsed time, so
-/// that a frozen machine is not blamed on the app.
+/// would have reported a call timeout by then. The limit counts ticks instead of elapsed time,
+/// because a pause of the whole machine then counts as only one tick, and is not blamed on the app.
 const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK_INTERVAL.as_secs() + 1;
 /// Like [`SILENT_TICKS_MAX`], for a process that runs jobs. On a busy machine, a job's wall time
 /// can far exceed its CPU time limit.
@@ -132,7 +132,8 @@ enum ProcessPhase {
     Serving,
     /// The call queue is closed, because this version of the app takes no more calls.
     Retired,
-    /// The process has exceeded a limit or died. Further failures of this kind are not reported.
+    /// The process has exceeded a limit or died. Only the first such event of a process is
+    /// reported.
     Broken,
 }
 

@@ -123,8 +123,8 @@ impl Workers {
             .enqueue(new_work(&attempt, start_within_ms), None)?;
         let mut outcome = timeout(time_limit, queued_call).await;
 
-        // Another job in the same process may have caused a crash or a timeout. In that case, run
-        // this job again in a process of its own.
+        // A crash or a timeout may be the fault of another job in the same process. To find out,
+        // run this job again in a process of its own.
         let needs_isolated_rerun = match &outcome {
             Ok(Err(CallError::Interrupted | CallError::OutcomeUnknown)) => {
                 !attempt.was_killed.load(Ordering::Relaxed)

@@ -1,7 +1,7 @@
-//! Handles a queue's dead jobs, which are the jobs that the queue no longer retries. Each is passed
-//! to the app function that the manifest's `dead` setting names, and is dropped if that function
-//! succeeds. Only one node runs the function. Every node polls for dead jobs, to raise an alarm if
-//! one stays unhandled for [`DEAD_JOB_ALARM_AGE_MS`].
+//! Handles a queue's dead jobs, which are the jobs that the queue no longer retries. The queue's
+//! `dead` setting in the manifest names one of the app's functions. Each dead job is passed to that
+//! function, and is deleted if the function succeeds. Only one node runs the function. Every node
+//! polls for dead jobs, to raise an alarm if one stays unhandled for [`DEAD_JOB_ALARM_AGE_MS`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -216,7 +216,7 @@ impl Workers {
         }
         outcome.map_err(|_already_logged| NodeError::Busy)?;
 
-        // Drop the job under the app's identity, so that no audit entry is written.
+        // Delete the job with the app as the caller, so that no audit entry is written.
         let app_caller = Caller {
             name: APP_PREFIX.into(),
             ..Caller::local()

@@ -23,11 +23,12 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::exported;
 
 /// A register is a bucket whose writes are guarded by fencing tokens. Removing or restoring a
-/// register raises its tokens by [`FENCE_RECOVERY_INCREMENT`]. The original cluster is assumed to have done that
-/// at most this many times since the backup.
+/// register raises its tokens by [`FENCE_RECOVERY_INCREMENT`]. A full restore assumes that the
+/// original cluster has made at most this many such jumps since the backup.
 const FENCE_JUMPS_AFTER_BACKUP_MAX: u64 = 256;
-/// How many rows of each bucket this pass parses. The checksum covers the rest. Parsing all rows
-/// would make clients wait longer for the first restored buckets.
+/// The first pass parses only this many rows of each bucket, and verifies the other rows by the
+/// file's checksum alone. Parsing all rows would make clients wait longer for the first restored
+/// buckets.
 const PARSED_ROWS_MAX: u64 = 10_000;
 /// The number of unpacked bytes between two progress updates.
 const PROGRESS_INTERVAL_BYTES: u64 = 1024 * 1024;
@@ -96,9 +97,9 @@ impl Contents {
     /// the backup.
     ///
     /// Tokens are based on microsecond timestamps, so this adds the time elapsed since the backup.
-    /// Using the current time as the token would be unsafe, because each restore makes the tokens
-    /// jump ahead of the clock. A full restore also adds a margin for such jumps in the original
-    /// cluster.
+    /// The current time alone would not be a safe token: each restore makes the tokens jump ahead
+    /// of the clock, so a saved token may already exceed it. A full restore also adds a margin for
+    /// the jumps that the original cluster may have made since the backup.
     pub(super) fn advance_fencing_tokens(&mut self, now_ms: u64, is_full_restore: bool) {
         let backup_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
         let add_elapsed_time = |saved_token: u64| {
@@ -110,9 +111,9 @@ impl Contents {
             .for_each(|task| task.fence = add_elapsed_time(task.fence));
 
         // After a full restore, all registers share one lower bound (floor) for their tokens,
-        // derived from the highest saved floor. The reason is that the original cluster may have
-        // re-created any register since the backup. A new register's tokens start above the tokens
-        // of every removed register.
+        // derived from the highest saved floor. The reason is that a new register's tokens start
+        // above those of every removed register. If the original cluster has re-created a register
+        // since the backup, its tokens may thus exceed any saved floor.
         let highest_floor = self
             .buckets
             .iter()
@@ -136,8 +137,8 @@ impl Contents {
 
     /// Returns (bucket name, lower bound in milliseconds) for the timestamps of new versions. A
     /// bucket needs a bound only if its saved versions are dated ahead of the clock. Without the
-    /// bound, a sink's consumer would treat new change events as older than the events that it
-    /// already has.
+    /// bound, new versions would get lower timestamps than the saved ones. A consumer of a sink (a
+    /// change feed) would then treat new events as outdated.
     pub(super) fn min_version_timestamps(
         &self,
         options: &RestoreOptions,

@@ -47,9 +47,9 @@ impl Contents {
         // Prefer the setting saved in the backup, because it also lists the cluster's other keys.
         // It is also the only sign of encryption if the admin ran `age --decrypt` on the file.
         //
-        // But ignore the saved setting if it lacks the key for this backup, because the admin must
-        // be able to decrypt the new backups. The key can be missing if a machine's local
-        // configuration overrode the setting.
+        // But ignore the saved setting if it lacks the admin's key, the one that decrypted this
+        // backup. The admin could not decrypt the new backups otherwise. The key can be missing if
+        // a machine's local configuration overrode the setting.
         let is_usable = |saved_setting: &&String| {
             known_public_keys.is_empty()
                 || known_public_keys
@@ -106,7 +106,7 @@ impl Backups {
     }
 
     /// Sets `backup_key` if the backup was encrypted and the cluster has no key. Call it before the
-    /// first value is stored.
+    /// first value is stored, so that no unencrypted backup can contain restored values.
     pub(super) async fn inherit_backup_key(
         &self,
         caller: &Caller,

@@ -67,8 +67,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Restores the documents one version at a time, because all bodies together may be too large
-    /// for memory.
+    /// Restores the documents one version at a time, because the contents of all versions may not
+    /// fit in memory together.
     pub(super) async fn restore_documents(
         self: &Arc<Self>,
         caller: &Caller,
@@ -239,9 +239,10 @@ impl Backups {
                         continue;
                     }
 
-                    // The admin who set up this cluster reused their user name from the original
-                    // cluster. Restore that user's original id too, because the app has stored data
-                    // under it. The id is derived from the user's creation time.
+                    // An admin of this cluster has the same name as a saved user, so assume that
+                    // they are the same person. Give the admin the saved user's id, because the app
+                    // has stored data under that id. The id is derived from the user's creation
+                    // time.
                     let command = Command::RestoreUserId {
                         name: name.clone(),
                         created_ms: user.created_ms,

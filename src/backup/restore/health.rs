@@ -1,6 +1,6 @@
-//! The alarms about restores. They report an interrupted restore, a restored cluster that is still
-//! an unpromoted copy of the original, and buckets whose names were lost in a repair of damaged
-//! control files.
+//! The alarms about restores. They report three conditions. A restore was interrupted. A restored
+//! cluster is still a copy, and has not been promoted to replace the original. Or a repair of
+//! damaged control files (the cluster's metadata) has lost the names of buckets.
 
 use crate::Backups;
 use ringfort_observe::alarm::{Finding, Subject};

@@ -18,7 +18,7 @@ use ringfort_runtime::error::NodeError;
 
 /// The staging bucket inherits the replaced bucket's lower bound for version timestamps, plus this
 /// margin. The margin is needed because the replaced bucket already has versions above its bound:
-/// each write increments the logical counter of its hybrid logical clock timestamp.
+/// version timestamps come from a hybrid logical clock, whose counter advances with each write.
 const TIMESTAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
@@ -60,17 +60,19 @@ pub(super) fn adopt_existing_definition(
             name: name.to_owned(),
         })?;
     let schema = state.schema(existing_bucket.id);
-    // Refuse a bucket that is replicated with a second cluster. That cluster would send its newer
-    // values back, and so undo the restore.
+    // Refuse a bucket that is linked to a second cluster for replication. That cluster would send
+    // its newer values back, and so undo the restore.
     state.check_not_linked(name)?;
 
     // Only a bucket of app objects (stateful instances of the app's classes) has the alarms index.
-    // The exception is a "recovered" bucket, which a repair rebuilt after the control files were
-    // damaged. It has lost its indexes, so assume that it may hold app objects.
+    // That test fails for a "recovered" bucket, which a repair rebuilt after the control files (the
+    // cluster's metadata) were damaged. Such a bucket has lost its indexes, so assume that it may
+    // hold app objects.
     let backup_has_objects =
         saved_header.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved_header.name);
-    // That repair may have mistaken a `siblings` bucket (retains concurrent writes) for `lww` (last
-    // write wins). Without conflicts, the values of both kinds look the same.
+    // The repair of a recovered bucket may have mistaken a `siblings` bucket (retains concurrent
+    // writes) for `lww` (last write wins). The values of both kinds look the same unless there are
+    // concurrent writes.
     if is_recovered_bucket(&saved_header.name)
         && (
             saved_header.definition.kind,
@@ -143,8 +145,9 @@ impl Restore {
         self.lock.finish(filled_buckets).await?;
 
         // Send the deletes only after the switch has succeeded, or consumers could lose keys that
-        // still exist. An error here only adds a note to the report: the old bucket may be damaged,
-        // and that must not prevent its restore.
+        // still exist. If computing or sending the deletes fails, only add a note to the report.
+        // Computing them reads the old bucket, and damage to that bucket must not prevent its
+        // restore.
         let log_deletes = async { sinks.log_changes(staging_id, deletes_result?).await };
         if let Err(error) = log_deletes.await {
             report.notes.push(format!(

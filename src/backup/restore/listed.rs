@@ -23,8 +23,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_transfer::import::ImportProgress;
 
-/// How often a progress event is sent while the backup is fetched and checked, because proxies
-/// close an idle response.
+/// How often a progress event is sent while the backup is fetched and checked. Without these
+/// events, a proxy could close the idle connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The size of a chunk that is fetched from a peer. A chunk arrives within [`CHUNK_TIMEOUT`] even
 /// at 100 kbit/s.

@@ -66,8 +66,8 @@ pub(super) fn group_into_stages(mut targets: Vec<TargetBucket>) -> Vec<Vec<Targe
                     .is_some()
         });
 
-    // Keep buckets of similar weight in file order, because seeking backwards means decompressing
-    // the file from its start.
+    // Use file order within the first stage, and among later buckets whose weights have the same
+    // order of magnitude. Seeking backwards would mean decompressing the file from its start.
     sort::by_key(&mut first_stage, |target| {
         target.saved.lines.start.byte_offset
     });
@@ -160,7 +160,7 @@ impl<'f> BackupCursor<'f> {
 
         // Each saved value carries its own expiry time. A value has no expiry time if it was
         // written before the bucket's `ttl` was set. The restore must not apply the `ttl` to such a
-        // value.
+        // value, so it writes as if the bucket had no `ttl`.
         let mut bucket_without_ttl = bucket.clone();
         bucket_without_ttl.definition.ttl_ms = None;
         import_writer.switch_bucket(bucket_without_ttl)?;

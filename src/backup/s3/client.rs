@@ -26,7 +26,7 @@ use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::settings::s3::S3Folder;
 use ringfort_runtime::worker;
 
-/// How long a signed URL is valid. This equals the clock skew that S3 tolerates.
+/// How long a signed URL is valid. The value equals the maximum clock skew that S3 tolerates.
 const SIGNATURE_VALID_SECONDS: u64 = 900;
 /// The timeout for a response, or for the next chunk of a download.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -151,8 +151,8 @@ impl Client {
         }
 
         // The MinIO server treats the prefix as a complete object name, so repeat the request
-        // without a prefix. A policy may limit the access key to its folder, and then refuses this
-        // request. In that case, return the empty result from above.
+        // without a prefix. The server refuses this second request if a policy limits the access
+        // key to the backup folder. In that case, return the empty result from above.
         match self.list_uploads(&[("uploads", "")]).await {
             Err(error) if error.is_transient => Err(error),
             result => Ok(result.unwrap_or(uploads)),
@@ -323,9 +323,9 @@ impl Client {
 
         let mut retries = self.retries();
         let (mut listing, object) = loop {
-            // List without internal retries. A listing includes an optional request for the object
-            // versions. Retrying that request would delay a finished backup for the whole retry
-            // period.
+            // Disable the retries inside `list`, since this loop has its own. `list` also requests
+            // the object versions, which are optional. If that request kept failing, its retries
+            // would delay a finished backup for the whole retry period.
             match (Self {
                 retry_period: Duration::ZERO,
                 ..self.clone()
@@ -494,9 +494,9 @@ impl Client {
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
         let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str())
             .map_err(|error| S3Error::permanent(error.to_string()))?;
-        // In a cluster that was restored as a copy of another, the effective settings disable
-        // outgoing calls. Reads use the settings as configured, so that such a cluster can still
-        // list and download backups.
+        // In a cluster that was restored as a copy of another, `settings.outbound` is overridden to
+        // forbid outgoing calls. GET and HEAD requests use the configured value without that
+        // override, so that such a cluster can still list and download backups.
         let settings = self.configuration.current();
         let outgoing_calls = if matches!(request.method, Method::Get | Method::Head) {
             &settings.configured().outbound
@@ -588,7 +588,7 @@ pub(super) async fn with_timeout<T>(
 }
 
 /// Reads an object, and resumes after a broken connection. If the object is replaced during the
-/// download, the restore detects the mix by the backup's checksum.
+/// download, the result may mix two versions. The restore detects that by the backup's checksum.
 pub(super) struct Download {
     client: Client,
     object: Object,

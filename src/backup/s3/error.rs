@@ -14,9 +14,9 @@ use ringfort_base::{time, units};
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 
-/// If the clock skew exceeds this, it is reported as the cause of a rejection. Servers tolerate up
-/// to 15 minutes of skew. Beyond that, some report only an expired or denied request, without
-/// naming the skew.
+/// If S3 rejects a request and the clock skew exceeds this value, the message blames the skew.
+/// Servers tolerate up to 15 minutes of skew. Beyond that, some report only an expired or denied
+/// request, without naming the skew.
 const CLOCK_SKEW_THRESHOLD_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 

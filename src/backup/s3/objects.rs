@@ -2,8 +2,8 @@
 //!
 //! In a versioned bucket, a `DELETE` without a version id always succeeds, but frees nothing. It
 //! only hides the object behind a delete marker. This module therefore lists hidden objects too,
-//! and deletes each version by its id. If the versions cannot be deleted, the object stays visible.
-//! Buckets with S3 Object Lock are always versioned.
+//! and deletes each version by its id. If the versions cannot be deleted, this module leaves the
+//! object visible rather than hiding it. Buckets with S3 Object Lock are always versioned.
 
 use std::collections::BTreeMap;
 
@@ -347,8 +347,8 @@ impl Client {
             return Ok(());
         }
 
-        // The server has created a delete marker, so the bucket has versioning after all. Remove
-        // that marker to make the object visible again.
+        // The server has created a delete marker, so the bucket has versioning after all. The
+        // object still takes up space, so remove the marker to make it visible again.
         let is_visible_again = match header_text(&headers, VERSION_HEADER) {
             Some(marker_id) => self
                 .send_delete(name, &[("versionId", marker_id)])

@@ -1,10 +1,10 @@
 //! Uploads one backup of the cluster to S3 in each backup interval. A listing of the S3 folder
 //! shows whether a backup is due, so the nodes need no shared state.
 //!
-//! Any node may upload, so backups continue while some node can reach S3. To avoid duplicates, a
-//! node first announces its attempt and then queries its peers. It backs off if a peer has also
-//! announced an attempt. A network partition can still lead to two uploads. One node then aborts
-//! the other node's upload.
+//! Any node may upload, so backups continue as long as at least one node can reach S3. To avoid
+//! duplicates, a node first announces its attempt and then queries its peers. It backs off if a
+//! peer has also announced an attempt. A network partition can still lead to two uploads. One node
+//! then aborts the other node's upload.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,8 +43,8 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 const RETRY_DELAY_FACTOR: u32 = 5;
 /// An unfinished upload of another cluster counts as abandoned at this age.
 const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
-/// An unfinished upload from a test of the S3 settings counts as abandoned at this age, long after
-/// the test's timeout.
+/// A test of the S3 settings may leave an unfinished upload. That upload counts as abandoned at
+/// this age, which is far longer than the test's timeout.
 const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
 /// The smallest part size that is used for a multipart upload. S3 accepts at most 10,000 parts,
@@ -174,8 +174,9 @@ impl S3Backups {
             return Ok(());
         }
 
-        // Skip the backup during a restore, but still let the alarm for overdue backups fire. The
-        // restored buckets may already accept writes, and no backup covers those writes.
+        // Skip the backup during a full restore, but do not record a success, so that the alarm for
+        // overdue backups can still fire. The alarm is justified: the restored buckets may already
+        // accept writes, and no backup covers those writes.
         let may_attempt = history.next_attempt_at <= time::mono()
             && !self.backups.control.state().is_full_restore_unfinished();
         let wants_to_upload = may_attempt && history.peer_seen_uploading_at.is_none();
@@ -244,9 +245,9 @@ impl S3Backups {
         }
 
         // An empty cluster (no buckets and no tasks) may be waiting to be restored from another
-        // cluster's backups. It must not upload an empty backup beside those, which would become
-        // the newest. If the folder has no other backups, the operator may have named the wrong
-        // folder. In that case, an empty cluster uploads only if it has documents to save.
+        // cluster's backups. If the folder has such backups, do not upload, because the empty
+        // backup would become the newest. If the folder has none, the cluster may still be waiting,
+        // with the wrong folder configured. So upload only if the cluster has documents to save.
         let has_backups_of_other_clusters = initial_listing
             .objects
             .iter()

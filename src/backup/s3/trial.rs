@@ -34,8 +34,8 @@ pub enum S3TestError {
     PartRefused { size: String, source: S3Error },
 }
 
-/// Parses the start time, in milliseconds, from the name of a test upload of
-/// [`test_full_size_part`]. `None` for any other upload.
+/// Parses the start time, in milliseconds, from the name of an upload that [`test_full_size_part`]
+/// created. `None` for any other upload.
 pub(super) fn test_upload_start_ms(name: &str) -> Option<u64> {
     name.strip_suffix(PART_SUFFIX)?
         .rsplit('-')

@@ -9,11 +9,11 @@ pub const CONTROL_COMMAND_BYTES_MAX: usize = 256 * 1024;
 /// is due.
 pub const CONTROL_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 /// The leader lease: for this long after the leader's last message, a voter refuses to elect
-/// another leader. It spans three heartbeats as the Raft library sends them. After the lease, a
-/// voter waits a random time, up to the same length, and then starts an election. So commands can
-/// commit again about 1.5 s after a leader dies.
+/// another leader. It spans three heartbeats, which the Raft library sends 1.5 intervals apart.
+/// After the lease, a voter waits a random time of up to one more lease, and then starts an
+/// election. So commands can commit again about 1.5 s after a leader dies.
 pub const CONTROL_LEASE: Duration = Duration::from_millis(750);
-/// If the leader's write to its own disk takes longer than this, it no longer counts as the leader.
+/// A node no longer counts as the leader if a write to its own disk takes longer than this.
 pub const LEADER_DISK_STALL_MAX: Duration = Duration::from_secs(2);
 /// How long a command waits for a leader with a majority. The command is then refused, so the
 /// client learns the reason within two seconds.

@@ -6,8 +6,8 @@ use std::time::Duration;
 /// The maximum size of one crash report. Several reports fit into an email, and a single report
 /// fits into one frame between nodes.
 pub const CRASH_REPORT_BYTES_MAX: usize = 1024 * 1024;
-/// The maximum total size of the crash reports that a machine stores for any one node. A page of
-/// reports takes a few hundred KiB at most.
+/// The maximum total size of the crash reports that a machine stores for any one node. It is ample,
+/// because a whole page of reports takes a few hundred KiB at most.
 pub const CRASH_BYTES_PER_NODE_MAX: u64 = 16 * 1024 * 1024;
 /// The maximum number of entries in each list of a report, such as members and threads.
 pub const CRASH_LIST_ENTRIES_MAX: usize = 64;
@@ -20,14 +20,14 @@ pub const CRASH_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// down too.
 pub const CRASH_REPORT_COPIES: usize = 2;
 
-/// How many bytes the supervisor may log during one run of its worker. This holds a hundred lines,
-/// and a run usually has only a few.
+/// How many bytes the supervisor may log during the lifetime of one worker. That is room for a
+/// hundred lines, and the supervisor usually logs only a few.
 pub const SUPERVISOR_LOG_BYTES: u64 = 64 * 1024;
 
 /// How often the supervisor checks its worker.
 pub const SUPERVISOR_TICK: Duration = Duration::from_millis(250);
 /// If the process is alive but its async runtime makes no progress for this long, the runtime
-/// counts as hung. A runtime that is merely busy stalls for a tenth of this time.
+/// counts as hung. A runtime that is merely busy stalls for only a tenth of this time.
 pub const RUNTIME_HANG_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval of the runtime's heartbeat.
 pub const RUNTIME_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);

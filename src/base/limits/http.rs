@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use crate::limits::LIST_PAGE_MAX;
 
-/// How long a connection may be without open requests. It exceeds a minute, because most devices
-/// report once a minute, and many proxies keep an idle connection for a minute. Closing it at that
-/// moment would lose the next request.
+/// How long a connection may be idle. It exceeds a minute, because most devices report once a
+/// minute, and many proxies keep an idle connection for a minute. With a timeout of one minute, the
+/// connection could close just as the next request is sent, and that request would be lost.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long a client may stop reading its response while other responses wait for memory.
 pub const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum total size of the responses in memory, not counting small responses. It is enough
-/// for four of the largest responses to batch requests.
+/// for four batch responses of maximum size.
 pub const RESPONSE_BYTES_IN_FLIGHT_MAX: usize = 96 * 1024 * 1024;
 
 /// How many bytes of a response are passed to an HTTP/1 connection at a time. The unsent rest still

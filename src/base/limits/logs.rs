@@ -27,11 +27,12 @@ pub const PEER_CLOCK_AHEAD_MS_MAX: u64 = 60_000;
 /// The default number of lines in a page, which fill a screen or two.
 pub const LOG_PAGE_LINES_DEFAULT: usize = 200;
 
-/// The maximum number of black boxes on one node. A black box is a copy of a peer's logs. Two peers
-/// send their logs to this node at a time; the other boxes remain from earlier senders.
+/// The maximum number of black boxes on one node. A black box is a copy of a peer's logs. At any
+/// time, two peers send their logs to this node. The other boxes are left over from peers that did
+/// so earlier.
 pub const BLACK_BOXES_MAX: usize = 8;
-/// The maximum size of one black box. It covers the peer's log, timeline and metrics, their
-/// indexes, and its crash reports. Even a small machine can spare this much.
+/// The maximum size of one black box. It covers the peer's crash reports, and the peer's log,
+/// timeline and metrics with their indexes. Even a small machine can spare this much.
 pub const BLACK_BOX_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The maximum number of log lines on one page of the console: about 60 KiB.
 pub const LOG_ROWS_MAX: usize = 100;
@@ -41,8 +42,8 @@ pub const LOG_ROWS_MAX: usize = 100;
 pub const TIMELINE_PAGE_MAX: usize = 500;
 /// The default number of entries in a page of the timeline.
 pub const TIMELINE_PAGE_DEFAULT: usize = 200;
-/// The timeline links an event to its cause only if they are at most this far apart. The slowest
-/// effects set this value: replacing a Raft voter, and the first anti-entropy repair.
+/// The timeline links an event to its cause only if they are at most this far apart. The window is
+/// long enough for the slowest effects: replacing a Raft voter, and the first anti-entropy repair.
 pub const TIMELINE_CAUSE_WINDOW_MS: u64 = 5 * 60 * 1000;
 
 /// How many log lines a support bundle (a diagnostics archive) holds. They take 8 MiB as text, and

@@ -13,14 +13,14 @@ pub const NODE_ADDRESSES_MAX: usize = 8;
 /// The maximum size of the name of a release.
 pub const RELEASE_NAME_BYTES_MAX: usize = 64;
 /// The default weight of a node. A node's share of the partitions is proportional to its weight.
-/// Weights are integers, so 100 leaves room for smaller nodes.
+/// Weights are integers, so the default is 100 and not 1, to allow lower weights for smaller nodes.
 pub const NODE_WEIGHT_DEFAULT: u32 = 100;
 /// The largest weight. If weights are disk sizes in GiB, it allows a million GiB on one machine.
 pub const NODE_WEIGHT_MAX: u32 = 1_000_000;
 
 /// The maximum size of a message of the SWIM membership protocol. It fits into one packet on any
-/// network. It is not configurable, because two nodes with different values could exchange messages
-/// in only one direction.
+/// network. It is not configurable, because a node with a lower limit would reject the messages of
+/// a node with a higher one.
 pub const SWIM_PACKET_BYTES: usize = 1100;
 /// The maximum number of queued membership messages: a few for every node. Beyond this the oldest
 /// message is dropped, as a network might drop it.

@@ -8,8 +8,8 @@ use crate::limits::MERGED_RECORD_BYTES_MAX;
 /// How long a replica may take to respond to a read or write. It is longer than a slow disk sync,
 /// and shorter than the timeout of a client's request.
 pub const REPLICA_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many hinted writes are delivered to one node concurrently. They share that node with client
-/// requests.
+/// How many hinted writes are delivered to one node concurrently. They compete with client requests
+/// for that node's capacity.
 pub const CONCURRENT_HINTS_MAX: usize = 128;
 /// How many objects or digests one page of a handoff holds. Each entry takes 40 bytes plus its key.
 pub const HANDOFF_PAGE_OBJECTS: usize = 500;
@@ -34,7 +34,7 @@ pub const PEER_FRAME_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The maximum size of a message of several frames: the largest possible object and its envelope.
 pub const PEER_MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 1024 * 1024;
 /// How many bytes of a frame's body are allocated at a time. The buffer grows only as data arrives,
-/// so a false length in the header wastes no memory.
+/// so a header that overstates the length wastes no memory.
 pub const FRAME_ALLOCATION_STEP_BYTES: usize = 64 * 1024;
 
 /// The maximum number of nodes to which a node keeps connections. No current installation comes

@@ -13,7 +13,8 @@ pub const REPAIR_SCAN_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
 /// 256 partitions take 4 KiB.
 pub const ROOT_COMPARISON_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of unfinished partition comparisons on a node, active or waiting. Most are
-/// waiting to recheck their differing keys, so a higher limit would only hold more keys in memory.
+/// only waiting to recheck their differing keys. So a higher limit would not speed up repair, and
+/// would hold more keys in memory.
 pub const PENDING_COMPARISONS_MAX: usize = 64;
 /// How many comparisons may read, fetch and send objects at once, each at up to
 /// `HANDOFF_BYTES_PER_SECOND`.

@@ -19,8 +19,8 @@ pub const COMMIT_GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const RECORD_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The maximum size of one journal record. During a network partition, each replica of a key can
-/// accept up to [`RECORD_BYTES_MAX`]. One record must hold the merge of them all, or the replicas
-/// could never converge. Such a record still fits into a segment.
+/// accept up to [`RECORD_BYTES_MAX`]. One record must hold the merged values of all replicas, or
+/// the replicas could never converge. Such a record still fits into a segment.
 pub const MERGED_RECORD_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
 
 /// How many bytes may be acknowledged but not yet in the index. They are held in memory, so beyond

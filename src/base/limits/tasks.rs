@@ -31,6 +31,6 @@ pub const HEARTBEAT_TIMEOUT_MS_DEFAULT: u64 = 10_000;
 /// The heartbeat timeout when a node itself is the task's runner. If that node dies, another must
 /// take over within seven seconds. This timeout plus a leader election must fit into that time.
 pub const NODE_HEARTBEAT_TIMEOUT_MS: u64 = 4000;
-/// The longest `Retry-After` delay that is honoured when a program fails an attempt. The attempt
-/// counts as running during the delay, and its failure is reported only afterwards.
+/// The longest `Retry-After` delay that is honoured after a failed attempt. The attempt counts as
+/// running during the delay, and its failure is reported only afterwards.
 pub const TASK_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);

@@ -17,7 +17,8 @@ use tokio::sync::oneshot;
 use crate::{allocator, tasks};
 
 /// The maximum number of threads. Each kind of slow work (lists, row reads, searches, long jobs)
-/// has its own concurrency limit. This exceeds their sum, so short work always finds a thread.
+/// has its own concurrency limit. This maximum exceeds the sum of those limits, so short work
+/// always finds a thread.
 const THREADS_MAX: usize = 128;
 /// A thread exits after it has been idle for this long. It is longer than the interval of the
 /// node's frequent periodic checks, so that those checks do not start a new thread each time.
@@ -124,8 +125,9 @@ impl Pool {
         loop {
             while let Some(job) = state.jobs.pop_front() {
                 MutexGuard::unlocked(&mut state, || {
-                    // `run` already catches a panic in the work. This catches a panic while the
-                    // work's result is dropped. The panic hook reports it.
+                    // `run` already catches a panic in the work. This second `catch_unwind` covers
+                    // a panic while the work's result is dropped. The panic hook reports that
+                    // panic.
                     let _job_result = catch_unwind(AssertUnwindSafe(job));
                     allocator::flush_thread_cache_if_requested();
                 });

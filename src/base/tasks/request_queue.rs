@@ -2,9 +2,9 @@
 //!
 //! tokio wakes a second thread whenever two tasks are ready. A request task runs for only
 //! microseconds, so the wake-up and the cache misses cost more than parallelism gains. Instead, a
-//! single tokio task polls all ready request tasks from a queue. The queue falls back to all cores
-//! if it needs nearly a whole thread, or if a task blocks. Each poll then becomes a separate tokio
-//! task.
+//! single tokio task polls all ready request tasks from a queue. The queue falls back to using all
+//! cores if the polls nearly saturate one thread, or if a task blocks. Each poll then becomes a
+//! separate tokio task.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -74,8 +74,8 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
 }
 
 /// Lets older ready tasks run before the caller continues. Normally this does nothing, because the
-/// queue is first in, first out. Under overload tokio schedules the tasks, newest first, so this
-/// yields.
+/// queue is first in, first out. Under overload, tokio schedules the tasks and runs the newest
+/// first, so this function yields.
 pub async fn yield_to_ready_tasks() {
     if QUEUE
         .get()
@@ -85,8 +85,9 @@ pub async fn yield_to_ready_tasks() {
     }
 }
 
-/// If a poll is blocked, moves the tasks queued behind it to other threads. Scheduling a task makes
-/// the same check, but a new task may never arrive.
+/// If a poll is blocked, moves the tasks queued behind it to other threads. The queue makes the
+/// same check when it schedules a task. Call this periodically as well, because no further task may
+/// be scheduled.
 pub fn spread_if_blocked() {
     if let Some(queue) = QUEUE.get() {
         queue.spread_if_blocked(queue.now_ns());

@@ -43,8 +43,8 @@ pub(super) fn reap(mut on_exit: impl FnMut(Pid, WaitStatus)) -> bool {
 /// Sends `signal` to this process's group, and to each descendant outside that group. No process
 /// gets the signal twice.
 pub(super) fn signal_all(signal: Signal) {
-    // List the processes first. A signal handler may start a cleanup process, which must not be
-    // signalled.
+    // List the processes before sending any signal. A descendant may react to the signal by
+    // starting a cleanup process, which must not be signalled.
     let processes = list_descendants().unwrap_or_default();
     let current_group = rustix::process::getpgrp();
 

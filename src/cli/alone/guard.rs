@@ -32,17 +32,17 @@ use ringfort_base::time::BootTime;
 pub(super) mod process;
 
 /// `alone` starts copies of its own executable as helper processes. This environment variable
-/// selects a helper's role. The value is [`GUARD_ROLE`] for the guard. For the helper that will
-/// `exec` the command, the value is the guard's process ID.
+/// selects a helper's role. The value is [`GUARD_ROLE`] for the guard. The guard starts a second
+/// helper, which will `exec` the command. For that helper, the value is the guard's process ID.
 const ROLE_VARIABLE: &str = "RINGFORT_ALONE_ROLE";
 const GUARD_ROLE: &str = "guard";
 
 /// A message from `alone` to the guard.
 #[derive(Serialize, Deserialize)]
 enum GuardRequest {
-    /// Starts the command. The command line is not among the guard's arguments, so `pkill -f
-    /// COMMAND` does not match the guard. `fence` is the lease's fencing token, and `until_ms` is
-    /// the lease's end in [`BootTime`] milliseconds.
+    /// Starts the command. The command line is sent here and not in the guard's arguments, so that
+    /// `pkill -f COMMAND` does not match the guard. `fence` is the lease's fencing token, and
+    /// `until_ms` is the lease's end in [`BootTime`] milliseconds.
     Start {
         command: Vec<OsString>,
         fence: u64,
@@ -92,13 +92,15 @@ impl Channel {
 }
 
 pub(super) struct Guard {
-    /// The guard process, which leads the command's process group. It is reaped only after that
-    /// group has been killed. Until then, no other process can reuse the group's ID.
+    /// The guard process, which leads the command's process group. The group's ID is the guard's
+    /// process ID, which cannot be reused until the guard is reaped. So `kill` signals the group
+    /// first, and then reaps the guard.
     process: Child,
     channel: Channel,
     lease_end: BootTime,
-    /// Whether the guard is the only child of `alone`. After `logger & exec ringfort alone`, for
-    /// example, `alone` has an inherited child, which it must not kill.
+    /// Whether the guard is the only child of `alone`. Only then may `alone` kill all its own
+    /// descendants. For example, after the shell command `logger & exec ringfort alone`, `logger`
+    /// is also a child of `alone`, and must not be killed.
     is_only_child: bool,
 }
 
@@ -217,14 +219,15 @@ impl Guard {
         self.abort().await;
         while self.channel.receive::<GuardEvent>().await.is_some() {}
 
-        // Somebody may have killed the guard before it could kill its descendants.
+        // Kill the process group too, in case the guard was killed before it could kill its
+        // descendants.
         let _signal_result = self
             .pid()
             .map(|group_id| rustix::process::kill_process_group(group_id, Signal::KILL));
         let _wait_result = self.process.wait().await;
 
         if self.is_only_child {
-            // The guard has already reported any process that cannot be killed.
+            // Ignore the error: the guard has already reported any process that cannot be killed.
             let _kill_result = descendants::kill_all().await;
         }
     }

@@ -50,9 +50,9 @@ impl OutputTail {
         let is_same_file = file_id(&stdout)? == file_id(&stderr)?;
         let stderr_pipe = tail.spawn_copier(stderr, alive_tx.clone())?;
 
-        // If stdout is a terminal, let the command inherit it, because most programs buffer their
-        // output when writing to a pipe. If stdout and stderr are the same file, they share one
-        // pipe to keep the lines in order.
+        // If stdout is a terminal, let the command inherit it. With a pipe, the output would appear
+        // late, because most programs then buffer it. If stdout and stderr are the same file, they
+        // share one pipe to keep the lines in order.
         if !stdout.is_terminal() {
             command.stdout(if is_same_file {
                 stderr_pipe.try_clone()?
@@ -96,7 +96,8 @@ impl OutputTail {
                     locked_state.active_writers -= 1;
 
                     // If the destination is closed, return and close the pipe, so that the command
-                    // notices too. Other errors, such as a full disk, must not end the command.
+                    // also gets a broken-pipe error. Other errors, such as a full disk, must not
+                    // end the command.
                     match write_result {
                         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
                         Err(error) => locked_state.write_error = Some(error.to_string()),
@@ -124,8 +125,8 @@ impl OutputTail {
         }
     }
 
-    /// Describes any loss of output. The command cannot notice such a loss, so `ringfort alone`
-    /// must report the failure instead.
+    /// Describes any loss of output. The command's own writes to the pipe succeeded, so only
+    /// `ringfort alone` can report the loss.
     pub(super) fn lost_output(&self) -> Option<String> {
         self.state
             .lock()

@@ -36,8 +36,8 @@ pub struct CallArguments {
     once: Option<String>,
 }
 
-/// Prints a response. JSON output is passed through as text, because `serde_json::Value` cannot
-/// hold every object state: the state may be nested too deeply, or contain strings that
+/// Prints a response. With `as_json`, prints the body unchanged, because `serde_json::Value` cannot
+/// hold the state of every object. A state may be nested too deeply, or contain strings that
 /// `serde_json` rejects.
 async fn print_response<T: DeserializeOwned>(
     response: NodeResponse,

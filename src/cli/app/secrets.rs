@@ -16,8 +16,8 @@ use ringfort_apps::view::AppStatus;
 use ringfort_proto::app::SECRET_BYTES_MAX;
 use ringfort_proto::secret::Secret;
 
-/// The maximum size of a secret's file. It exceeds the secret's own limit, because the file may be
-/// in UTF-16 and have carriage returns.
+/// The maximum size of a secret's file. It exceeds `SECRET_BYTES_MAX`, because UTF-16 encoding and
+/// carriage returns can make the file larger than the secret that is stored.
 const FILE_BYTES_MAX: usize = 3 * SECRET_BYTES_MAX;
 
 #[derive(Subcommand, Debug)]

@@ -49,8 +49,8 @@ pub(super) struct DevApp {
     last_snapshot: DirSnapshot,
     /// Maps each fleet name to a token for the device [`DEVICE_ID`].
     device_tokens: BTreeMap<String, String>,
-    /// Each node has a web port, on which it serves the app's pages. These are the ports that are
-    /// not open yet. Opening a port removes it from this list, and adds its URL to `web_urls`.
+    /// Each node has a web port, on which it serves the app's pages. This list holds the ports that
+    /// are not open yet. Once a port is open, its URL is in `web_urls`.
     unopened_web_ports: Vec<WebPort>,
     web_urls: Vec<String>,
     /// Whether the most recent deployment failed.
@@ -112,8 +112,8 @@ impl DevApp {
         };
 
         // Allow unsigned apps, and allow the app to import data files from its own directory. These
-        // settings are cluster-wide. Sending them to each node ensures that all nodes have them
-        // before the app is deployed.
+        // settings are cluster-wide, but they are sent to each node, so that no node still has the
+        // old values when the app is deployed.
         for (_, client) in &app.nodes {
             for (key, value) in [
                 ("app_unsigned", "true"),
@@ -322,7 +322,7 @@ pub(super) async fn generate_missing_secrets(client: &Client) -> Result<Vec<Stri
 }
 
 /// Makes the fleet accept the tokens that `token_issuer` signs, by adding the issuer's public key
-/// unless the fleet already has it.
+/// to the fleet. Does nothing if the fleet already has that key.
 pub(super) async fn add_key_to_fleet(
     client: &Client,
     fleet: &str,

@@ -1,7 +1,7 @@
 //! Copies the standard error of a `ringfort dev` node to a file next to its data directory. With
 //! `--verbose`, the lines also go to the terminal. A dev cluster may run for days, so the file is
-//! rotated at a size limit, and only one older file is kept. This file is separate from the node's
-//! more detailed log, which `ringfort logs` reads.
+//! rotated at a size limit, and only one older file is kept. The node also writes a separate, more
+//! detailed log, which `ringfort logs` reads.
 
 use std::fs::File;
 use std::io::Write;

@@ -34,9 +34,9 @@ impl WebPort {
         let io_failure = |error| Failure::io(self.config_file.display(), &error);
         let config_text = std::fs::read_to_string(&self.config_file).map_err(io_failure)?;
 
-        // After a restart, the node itself may already hold the port. In that case the node reports
-        // a web URL. Retry that request, because the node has no web URL until it has loaded the
-        // app.
+        // The preferred port is usable if it is free, or if the node itself holds it, as it may
+        // after a restart. The node holds the port if the port is configured and `fetch_web_url`
+        // succeeds. That call is retried, because it fails until the node has loaded the app.
         let is_configured =
             config_text.contains(&format!("web_port = \"{}\"", self.preferred_port));
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred_port)).is_ok()

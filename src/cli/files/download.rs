@@ -1,5 +1,6 @@
 //! `ringfort file get` downloads to `FILE.part`, and renames that file once its SHA-256 matches the
-//! node's. A download resumes after a broken connection, and also when the command is run again.
+//! checksum that the node reports. A download resumes after a broken connection, and also when the
+//! command is run again.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -124,7 +125,7 @@ impl<'d> Download<'d> {
             };
 
             // Retry an unreachable node only if it has responded before (`expected_sha256` is set).
-            // A wrong address thus fails immediately.
+            // So with a wrong address, the command fails immediately.
             let is_retryable = failure.exit == Exit::TryAgain
                 || (failure.exit == Exit::Unavailable && self.expected_sha256.is_some());
             if !is_retryable {

@@ -1,6 +1,6 @@
 //! Implements `ringfort install` on a machine where Ringfort's Debian package is installed. The
 //! package owns the program and the systemd unit, so the command writes only configuration. A
-//! second copy of the program or unit would shadow the package's copy, and package upgrades would
+//! second copy of the program or unit would shadow the package's copy, so package upgrades would
 //! have no effect.
 
 use std::fs;

@@ -93,8 +93,8 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> CommandResult
     };
 
     // The systemd unit of the earlier installation may grant the capability to bind a port below
-    // 1024. Before removing that unit, write any drop-in file that the package's unit needs for the
-    // same capability.
+    // 1024. The package's unit needs a drop-in file for that capability. If the capability is
+    // needed, write the drop-in before removing the earlier unit.
     write_changed_files(
         &package::config_files_to_write(&InstallArguments::default())?,
         &mut Vec::new(),
@@ -119,7 +119,8 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> CommandResult
 
 fn remove_paths<'a>(paths: impl DoubleEndedIterator<Item = &'a str>) {
     for path in paths.rev().map(Path::new) {
-        // `remove_dir` removes only empty directories, so files of other programs are not deleted.
+        // `remove_dir` fails if another program has put files in the directory. Ignore the error,
+        // and leave the directory in place.
         let _remove_result = if path.is_dir() {
             fs::remove_dir(path)
         } else {

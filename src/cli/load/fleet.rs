@@ -53,9 +53,9 @@ impl TemporaryFleet {
         Ok(Self { name, token_issuer })
     }
 
-    /// Returns the `Authorization` header value for a device. To avoid storing a token per device,
-    /// each call signs the token again. Ed25519 signatures are deterministic, so a device always
-    /// gets the same token.
+    /// Returns the `Authorization` header value for a device. Each call signs the device's token
+    /// again, so that no tokens have to be stored. Ed25519 signatures are deterministic, so a
+    /// device always gets the same token.
     pub fn authorization_header(&self, device_number: u64) -> Result<String, Failure> {
         Ok(format!(
             "Bearer {}",

@@ -1,8 +1,9 @@
 //! Sends the scheduled requests of a load run. A lane is a worker with one connection. An idle lane
 //! takes the next request, waits until the request's scheduled time, sends the request and waits
 //! for the response. While all lanes are busy, overdue requests stay in the schedule. Latency is
-//! measured from the scheduled time, not from the time of sending. So a stalled node also raises
-//! the latency of requests that are not yet in flight. This avoids coordinated omission.
+//! measured from the scheduled time, not from the time of sending. So the time that a request waits
+//! for a free lane counts as latency, and a stalled node cannot hide its stall by delaying the
+//! sending (coordinated omission).
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -29,12 +30,12 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 pub struct Workload {
     /// The URL path of a device's key is this prefix followed by the device's number.
     pub path_prefix: String,
-    /// A buffer of random bytes. Each written value is a slice of this buffer.
+    /// A buffer of random text. Each written value is a slice of this buffer.
     pub value_pool: Bytes,
     /// The size of one value in bytes.
     pub value_bytes: usize,
-    /// With `--fleet`, the temporary group of devices that issues a token to each device. With
-    /// `None`, all devices share the user's token.
+    /// Issues a separate token to each device. It is `None` without `--fleet`, and all devices then
+    /// share the user's token.
     pub fleet: Option<super::fleet::TemporaryFleet>,
     /// Whether each request opens a new connection.
     pub reconnects_per_request: bool,
@@ -334,8 +335,8 @@ impl<'a> LoadRun<'a> {
         })
     }
 
-    /// Decides which connection the lane uses next. A response can list other nodes to use in its
-    /// `ringfort-nodes` header. The lane then switches to one of them, as a real device would. It
+    /// Decides which connection the lane uses next. A response's `ringfort-nodes` header can
+    /// suggest other nodes. The lane then switches to one of them, as a real device would. It
     /// chooses the first listed node with the same transport, so that it never changes from HTTPS
     /// to plain HTTP.
     fn next_connection(&self, response: &NodeResponse) -> NextConnection {

@@ -112,7 +112,8 @@ impl Schedule {
     }
 
     /// Ends the schedule at `end`, and returns how many requests were missed: scheduled before
-    /// `end`, but never returned by [`Self::next`].
+    /// `end`, but never returned by [`Self::next`]. In a sequential schedule, every device that has
+    /// not had its turn counts as one missed request.
     pub fn end_and_count_missed(&mut self, end: Duration) -> u64 {
         self.options.duration = self.options.duration.min(end);
         if self.options.is_sequential {

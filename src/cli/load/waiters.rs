@@ -18,8 +18,8 @@ use crate::output::{CommandResult, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::time;
 
-/// The minimum pause before a device retries. Each device adds up to the same time again, depending
-/// on its device number, so that retries are spread out.
+/// The minimum pause before a device retries. To spread out the retries, each device pauses for one
+/// to two times this long, depending on its device number.
 const RETRY_PAUSE_MS: u64 = 1000;
 
 pub struct LongPollingDevices<'a> {
@@ -36,7 +36,8 @@ pub struct LongPollStats {
     /// The number of served devices. A device is served once its first read has been answered.
     #[serde(rename = "served")]
     served_count: usize,
-    /// The time from the start of the run until the most recent device was served, in seconds.
+    /// How long it took to serve those `served_count` devices, in seconds from the start of the
+    /// run.
     served_after_s: f64,
     /// The number of long polls that were answered, either because the value changed or because the
     /// poll timed out.
@@ -89,7 +90,8 @@ impl<'a> LongPollingDevices<'a> {
     }
 
     /// Reads the device's key, and then long-polls it. Returns when the node refuses a request, or
-    /// when the node has reached its limit of concurrent long polls.
+    /// when a `retry-after` header signals that the node has reached its limit of concurrent long
+    /// polls.
     async fn poll_until_refused(&self, device_number: u64, is_served: &mut bool) -> CommandResult {
         let mut connection = Box::pin(self.client.open()).await?;
         let mut query = "";

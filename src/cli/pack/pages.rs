@@ -172,8 +172,9 @@ fn has_private_jwk(json: &serde_json::Value) -> bool {
 
 /// Whether a file contains a private key. DER keys, JWK keys and keys from `ringfort app keygen`
 /// are recognized only if they make up the whole file. PEM, PGP, age and PuTTY keys are recognized
-/// anywhere in the file, by their marker strings. A marker counts only if key material follows it,
-/// because key-parsing libraries contain the markers too.
+/// anywhere in the file, by their marker strings. The source code of a key-parsing library contains
+/// these markers too. So a marker counts only if key material follows it, or if it is a PEM marker
+/// that ends the file's first line.
 fn is_private_key(content: &[u8]) -> bool {
     const MARKERS: [&str; 5] = [
         "PRIVATE KEY-----",
@@ -198,7 +199,8 @@ fn is_private_key(content: &[u8]) -> bool {
             .any(|run| run.len() >= KEY_CHARS_MIN && run.contains(|c: char| c.is_ascii_digit()))
     };
 
-    // Remove zero bytes, so that ASCII text in a UTF-16 file is found too.
+    // UTF-16 pairs each ASCII character with a zero byte. Remove the zero bytes, so that the
+    // markers are found in UTF-16 files too.
     let text = String::from_utf8_lossy(content).replace('\0', "");
     let is_key_start = |(position, marker): (usize, &str)| {
         let (before_marker, from_marker) = text.split_at(position);

@@ -37,11 +37,11 @@ use ringfort_net::client::full_body;
 /// How long one dequeue request waits for a job. The wait is shorter than the timeouts of common
 /// proxies.
 const LONG_POLL_MS: u64 = 30_000;
-/// The delay before a failed report, such as a lease renewal, is retried. Other short waits in this
-/// file are multiples of this delay.
+/// The delay before retrying a request about a leased job, such as a lease renewal. Other short
+/// waits in this file are multiples of this delay.
 const BASE_DELAY: Duration = Duration::from_millis(250);
-/// How long a stopping worker waits for the response to its pending dequeue request. The node may
-/// already have leased a job to the worker.
+/// How long a stopping worker waits for the response to its pending dequeue request. The response
+/// may contain a job, which the worker must release so that other workers can take it at once.
 const DEQUEUE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
@@ -68,8 +68,8 @@ pub struct WorkArguments {
 }
 
 struct Worker<'w> {
-    /// Creates a client. The worker calls this for each request, because at boot the worker may
-    /// start before the Ringfort node does.
+    /// Creates a client. That can fail at boot, when the Ringfort node has not started yet. So the
+    /// worker calls this for each request, rather than once at startup.
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
     /// The deduplication key of the last printed message. It prevents printing the same message
@@ -102,8 +102,9 @@ enum FailureAction {
 
 impl StopSignals {
     fn listen() -> io::Result<Self> {
-        // If SIGHUP is ignored, as under `nohup`, do not install a handler for it. A handler would
-        // stop the signal from being ignored. SIGHUP is the lowest bit of the `SigIgn` mask.
+        // Under `nohup`, SIGHUP is ignored and must stay ignored. So install a SIGHUP handler only
+        // if the signal is not ignored. `SigIgn` is the mask of ignored signals, and its lowest bit
+        // stands for SIGHUP.
         let process_status_text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored_signals_mask = process_status_text
             .lines()
@@ -394,8 +395,9 @@ impl Worker<'_> {
         }
     }
 
-    /// Sends a report that also dequeues the next job. The request is never retried, because the
-    /// node may have leased a job even if the response was lost.
+    /// Sends a report that also dequeues the next job. The request is never retried: if only the
+    /// response was lost, the node has already leased a job to this worker, and a retry would lease
+    /// a second job.
     async fn report_and_dequeue(
         &self,
         endpoint: &str,
@@ -424,8 +426,8 @@ impl Worker<'_> {
     }
 
     /// Renews the lease periodically. Returns only when the lease is lost or is about to expire.
-    /// `min_lease_left` is a lower bound on the remaining lease time. It is small if the dequeue
-    /// response was delayed.
+    /// `min_lease_left` is a lower bound on the remaining lease time. It is less than the full
+    /// lease duration if the dequeue response was delayed.
     async fn keep_renewing_lease(&self, receipt: &str, mut min_lease_left: Duration) -> Failure {
         let renewal_body = json!(LeaseExtension {
             receipt: receipt.to_owned(),
@@ -599,9 +601,9 @@ impl Worker<'_> {
         let mut min_lease_left = time_left_to_start().max(time_left_of(self.options.lease));
 
         // Renew the lease now if it might expire soon, so that the command is not killed just after
-        // it starts. The exact remaining time is unknown. `start_within_ms` is the time until the
-        // lease or the job's TTL expires, whichever is first, so a short TTL makes it underestimate
-        // the lease.
+        // it starts. `min_lease_left` is only a lower bound. It is based on `start_within_ms`,
+        // which ends when either the lease or the job's TTL expires. So with a short TTL, the lease
+        // may last longer than `min_lease_left`.
         if !time_left_to_start().is_zero()
             && min_lease_left < (self.lease_duration() / 2).min(4 * BASE_DELAY)
         {

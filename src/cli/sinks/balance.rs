@@ -120,8 +120,9 @@ async fn report_missing_ids(
 ) -> CommandResult {
     let mut missing_ids = Vec::new();
     for hour in hours {
-        // Each id begins with its hour. Compare the count and checksum of the hour's received ids
-        // with those of its delivered ids. Fetch the delivered ids only if there is a difference.
+        // Each id begins with its hour, so the ids of one hour are adjacent in the sorted set.
+        // Compare their count and checksum with the node's values for the delivered events. Fetch
+        // the hour's delivered ids only if the count or the checksum differs.
         let received_in_hour = received_ids
             .range(hour.hour.as_str()..)
             .take_while(|id| id.starts_with(&hour.hour));

@@ -43,15 +43,15 @@ pub struct PullArguments {
     follow: bool,
 }
 
-/// Builds the part of a request's path after `/v1/sinks/NAME`. The argument provides the current
-/// batch size limit, because a retry may have to request a smaller batch.
+/// Builds the part of a request's path after `/v1/sinks/NAME`. It is called again for each retry,
+/// with the current `BatchSizer`, so that a retry can request a smaller batch.
 type PathSuffixFn<'r> = &'r (dyn Fn(BatchSizer) -> String + Sync);
 
 struct Consumer<'a> {
     client: &'a Client,
     arguments: &'a PullArguments,
-    /// Whether the node has ever responded. Before the first response, a failure suggests a wrong
-    /// address rather than a restart.
+    /// Whether the node has ever responded. Until then, a failure suggests a wrong address rather
+    /// than a restarting node, so the request is retried only with `--follow`.
     has_responded: bool,
     /// Adapts the batch size limit. The limit shrinks when a response is interrupted.
     batch_sizer: BatchSizer,
@@ -141,9 +141,9 @@ pub(super) async fn run(
 }
 
 impl Consumer<'_> {
-    /// Whether the sink has no events left. An empty batch is no proof of that. The sink may still
-    /// be copying the existing values of its buckets, or another consumer may crash before it
-    /// confirms its events.
+    /// Whether the sink has no events left. More events may come even after an empty batch. The
+    /// sink may still be copying the existing values of its buckets. Also, another consumer may
+    /// hold unconfirmed events, which are delivered again if that consumer crashes.
     async fn is_sink_empty(&mut self) -> Result<bool, Failure> {
         let sink: SinkView = self.request_json(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();

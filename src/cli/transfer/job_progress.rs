@@ -34,7 +34,8 @@ pub(super) async fn with_job_progress<T>(
                 .into_iter()
                 .flat_map(|machine| machine.running)
                 .filter(|it| it.name == job_name);
-            // Show nothing if two jobs have this name, because either could belong to this command.
+            // Show nothing if several jobs have this name, because it is then unknown which of them
+            // this command started. Also show nothing until the job reports a percentage.
             let (Some(running_job), None) = (
                 matching_jobs.next().filter(|it| it.percent.is_some()),
                 matching_jobs.next(),

@@ -40,8 +40,8 @@ pub struct ImportFile {
 }
 
 impl ImportFile {
-    /// Opens the file. The format comes from `--format`, else from the file's extension, else from
-    /// the first character of its content.
+    /// Opens the file. The format comes from `--format`, or else from the file's extension. A pipe
+    /// or a file without an extension is recognized by its content, and so is a workbook.
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
         let path = &arguments.file;
         let mut source = UploadSource::open(&arguments.file)?;

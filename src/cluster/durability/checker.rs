@@ -36,14 +36,14 @@ const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The state of the durability task between its checks.
 pub struct DurabilityChecker {
     durability: Arc<Durability>,
-    /// This node's control state (the metadata that Raft replicates) may be stale until the node
-    /// has had contact with the Raft leader after this time.
+    /// A refill waits for a contact with the Raft leader that is later than this time. Without such
+    /// a contact, this node's control state (the metadata that Raft replicates) may be stale.
     leader_contact_required_after: Instant,
     loss_reported_at: Option<Instant>,
     safe_term_requested_at: Option<Instant>,
-    /// The other voters, according to a peer with a newer Raft log. A forced recovery of the Raft
-    /// group may have replaced the voters. This node's own log cannot show that, because the
-    /// control journal accepts no entries until it is verified.
+    /// The other Raft voters, according to a peer with a newer Raft log. A forced recovery of the
+    /// Raft group may have replaced the voters. This node cannot learn that from its own log,
+    /// because the control journal accepts no entries until it is verified.
     newer_voters: Option<BTreeSet<NodeId>>,
     voters_requested_at: Option<Instant>,
 }
@@ -317,9 +317,9 @@ impl DurabilityChecker {
         };
 
         if !loss.has_refill_begun {
-            // The remaining data may predate the tombstone purges that this node agreed to. So
-            // clear the purge floors, which record those agreements. Also clear the list of merged
-            // partitions.
+            // The purge floors record which tombstone purges this node has agreed to. Clear them,
+            // because the data that survived the loss may be older than those purges. Also clear
+            // the list of merged partitions, so that every partition is pulled again.
             let clear_ring_state = |ring_state: &mut Marks| {
                 ring_state.merged_partitions.clear();
                 ring_state.purge_floors.clear();
@@ -339,7 +339,7 @@ impl DurabilityChecker {
                 .await?;
         }
 
-        // The view may be stale until this node has had contact with the leader.
+        // The control state may be stale until this node has had contact with the leader.
         let durability = &self.durability;
         let last_leader_contact = durability
             .control
@@ -383,9 +383,10 @@ impl DurabilityChecker {
         self.finish_refill().await
     }
 
-    /// Raises the fencing tokens of all register buckets, which assign each id to one holder at a
-    /// time. A partial refill copies from too few replicas, so it may restore an outdated row.
-    /// Without the raise, a register could then issue the same fencing token twice.
+    /// Raises the fencing tokens of all register buckets. Such a bucket is a set of locks, and
+    /// issues a fencing token to each lock holder. A partial refill copies from too few replicas,
+    /// so it may restore an outdated token. Without the raise, the bucket could then issue the same
+    /// token twice.
     async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {

@@ -1,8 +1,9 @@
 //! Prepares a partition for a refill. After this node has lost data, a refill copies the partition
 //! back from the other owners (the sources).
 //!
-//! Stale local objects are replaced before the refill, and not merged. The sources may have deleted
-//! those keys and purged their tombstones, so a merge would resurrect the deleted values.
+//! Stale local objects are replaced with the sources' copies, rather than merged with them. The
+//! sources may have deleted those keys and purged their tombstones, so a merge would resurrect the
+//! deleted values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,8 +29,8 @@ use ringfort_store::partition::StoreError;
 
 /// The sources' copies of a list of keys.
 pub(super) struct SourceCopies {
-    /// The length of the key list's prefix that all responses cover. A response covers fewer keys
-    /// than requested if it reaches the page size limit.
+    /// How many keys, counted from the start of the list, are covered by every source's response. A
+    /// response covers fewer keys than requested if it reaches the page size limit.
     pub covered_count: usize,
     /// For each key, the merge of the sources' copies.
     pub merged_objects: BTreeMap<IndexKey, Object>,
@@ -41,8 +42,9 @@ pub(super) struct SourceCopies {
 impl PartitionTransfer {
     /// Replaces the partition's stale objects. A local object is stale if it differs from every
     /// source's copy. It is replaced with the merge of those copies, or removed if no source has
-    /// one. Each replacement is a single write, so the key survives even if a source fails
-    /// meanwhile. Returns whether the pull (the transfer of the partition) may begin.
+    /// one. Each replacement is a single write rather than a delete and a later fetch, so a failing
+    /// source cannot leave the key missing. Returns whether the pull (the transfer of the
+    /// partition) may begin.
     ///
     /// A bucket is skipped if this node may hold the only copy of an acknowledged write. In such a
     /// bucket a deleted value may reappear, but no acknowledged value is lost.
@@ -117,7 +119,8 @@ impl PartitionTransfer {
                 continue;
             }
 
-            // Too few sources responded, so the same step is repeated after a pause.
+            // Too few sources responded to one of the fetches above, so the same step is repeated
+            // after a pause.
             slot.sleep(Duration::from_millis(RETRY_PAUSE_MS)).await;
         }
         Ok(false)

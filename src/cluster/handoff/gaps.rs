@@ -4,9 +4,9 @@
 //!
 //! This node takes part in no quorum for a lost key, so its copy does not change during the refill.
 //! Each key is copied from N-W+1 other owners (the sources), where N is the number of replicas and
-//! W the write quorum. Every acknowledged write is on at least one of these sources. The module
-//! `durability` applies the same rule to larger losses. If a bucket has no other owner, its gaps
-//! stay open until an operator accepts the loss.
+//! W the write quorum. An acknowledged write is missing from at most N-W owners, so at least one of
+//! these sources has it. The module `durability` applies the same rule to larger losses. If a
+//! bucket has no other owner, its gaps stay open until an operator accepts the loss.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -125,10 +125,10 @@ impl GapRefiller {
         }
 
         // A write that this node acknowledged before the loss may still be on its way to the
-        // sources.
+        // sources. Wait for the longest time that a request may take.
         tokio::time::sleep(OPERATION_BUDGET).await;
-        // An actor must know all of its earlier writes to a key, and the current actor may have
-        // lost some of them in the gap.
+        // An actor may write to a key only if it knows all of its earlier writes to that key. The
+        // gap may have destroyed some writes of the current actor.
         self.handoff.store.renew_actor().await?;
         self.prepared_gaps = all_gaps.to_vec();
         Ok(())
@@ -175,15 +175,16 @@ impl GapRefill<'_> {
         }
     }
 
-    /// Lists the gap's keys on `source`, and fetches each lost key whose local version differs.
+    /// Requests `source`'s list of the keys in the gap. Fetches each lost key whose local object
+    /// differs from the listed one.
     async fn copy_keys_from(&self, source: NodeId) -> Result<Option<()>, NodeError> {
         let partition = self.gap.partition();
         let scope = SearchScope {
             buckets: [self.bucket.id].into(),
             leaves: self.gap.leaves,
         };
-        // Request exactly the gap's bounds. The source refuses any range that overlaps one of its
-        // own gaps.
+        // Request no more than the gap. A wider range could overlap one of the source's own gaps,
+        // and the source would then refuse it.
         let [mut after, upper_bound] = self
             .gap
             .listing_bounds()
@@ -255,8 +256,8 @@ impl GapRefill<'_> {
         Ok(Some(()))
     }
 
-    /// Filters `keys` down to the lost keys in the gap whose local object matches none of
-    /// `digests`.
+    /// Returns those of `keys` that are in the gap and are lost. Omits a key if its local object
+    /// matches one of `digests`.
     async fn find_keys_to_refill(
         &self,
         mut keys: Vec<IndexKey>,

@@ -3,8 +3,8 @@
 //!
 //! Each partition has an ordered list of owners, and a bucket with `n` replicas is stored on the
 //! first `n` of them. The new owner therefore receives only the buckets that it replicates (see
-//! `Assignment::sends_bucket`). Gaining another bucket takes another layout change, after which the
-//! owner requests the pages again.
+//! `Assignment::sends_bucket`). It can gain more buckets only through another change of the owner
+//! list, and then requests the pages again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -51,9 +51,9 @@ impl Handoff {
     }
 
     /// Whether this node may serve pages. A node that has lost data still serves what it has left,
-    /// so that other nodes can recover from incomplete copies. That is safe, because recording the
-    /// loss raises the partition's epoch. A requester that is unaware of the loss sends an old
-    /// epoch, and is refused.
+    /// so that other nodes can recover from incomplete copies. No requester can mistake such a copy
+    /// for a complete one. Recording the loss in the layout raises the partition's epoch, so a
+    /// requester that is unaware of the loss sends an old epoch and is refused.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_be_source(view, partition)

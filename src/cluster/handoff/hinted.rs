@@ -22,7 +22,7 @@ use ringfort_store::partition::skip_damaged;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The outcome of one merge request, which sends objects for the receiver to merge into its own.
-/// The request covers the longest prefix of the key list that fits.
+/// The request covers as many keys from the start of the list as fit into it.
 pub(crate) struct SendOutcome {
     /// One flag per covered key. True if the receiver has merged the key, or if there was nothing
     /// to send.
@@ -123,8 +123,8 @@ impl Handoff {
         let mut batch = MergeBatch::default();
         for key in keys {
             // Skip a key unless both nodes own it. After a disk restore, this node may hold a key
-            // that it no longer owns. The owners may have deleted that key since, and purged its
-            // tombstone.
+            // that it no longer owns. The owners may have deleted that key since and purged its
+            // tombstone, so sending it would resurrect it.
             let assignment = view.assignment(key.partition());
             let is_owner = |node| {
                 view.bucket_info(key.bucket())
@@ -135,10 +135,10 @@ impl Handoff {
                 continue;
             }
 
-            // Read both of these values before the object. The purge floor rises with each
-            // tombstone purge, and lets the receiver refuse an object that was read before a purge.
-            // The durability flag retains the hint if the missed write is not yet durable on this
-            // node.
+            // Read `purge_floor` and `is_durable` before the object. The purge floor rises with
+            // each tombstone purge, and lets the receiver refuse an object that was read before a
+            // purge. If `is_durable` is false, the missed write may not be durable on this node
+            // yet, so the hint is kept for another delivery.
             let purge_floor = self.store.purge_floor(key.partition());
             let is_durable = self.store.is_durable(key);
 

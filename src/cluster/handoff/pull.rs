@@ -222,8 +222,8 @@ impl PartitionTransfer {
                 return pull.local_copy();
             }
 
-            // Pass the current time to the state machine only now. The wait for a permit then does
-            // not count against the request's timeout.
+            // Advance the state machine's clock only after the permit is acquired, so that the wait
+            // for it does not count against the next request's timeout.
             pull.handle_timeout(MonotonicTime::now().as_millis());
             match pull.poll_effect() {
                 Some(effect) => self.perform_effect(&mut pull, effect, &slot.cancel).await,
@@ -343,8 +343,9 @@ impl PartitionTransfer {
         }
     }
 
-    /// Returns the keys whose local object is missing or has another fingerprint (content hash)
-    /// than in `digests`. Runs on a blocking thread, because each key may cost a disk read.
+    /// `digests` pairs keys with the source's fingerprints (content hashes). Returns the keys whose
+    /// local object is missing or has a different fingerprint. Runs on a blocking thread, because
+    /// each key may cost a disk read.
     async fn differing_keys(
         &self,
         digests: Vec<(WireKey, u64)>,
@@ -493,9 +494,9 @@ impl PartitionTransfer {
                 .filter(|key| key.partition() == self.partition)?;
             let view = self.handoff.control.view();
 
-            // Skip the object if its bucket was removed, or this node stopped owning its key, while
-            // the response was in flight. Cleanup may already have run, so nothing would ever
-            // remove the object.
+            // While the response was in flight, the bucket may have been removed, or this node may
+            // have stopped owning the key. Skip such an object. The cleanup of its key may already
+            // have run, so nothing would ever remove it.
             if let Some(bucket) = view.bucket_info(key.bucket())
                 && !super::may_drop_key(&view, self.handoff.cluster.identity.node, &key)
             {

@@ -20,8 +20,9 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::{Decision, StoreError};
 
-/// The maximum total object size for one page of keys. Removing a key reads its object a second
-/// time. With this limit, the object is still in the block cache by then.
+/// The maximum total object size for one page of keys. Each object is read twice: once to list its
+/// key, and once to remove it. This limit keeps the object in the block cache between the two
+/// reads.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The delay before a failed pass over removed buckets is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -180,8 +181,9 @@ impl Worker<FinishedRemovals> for Handoff {
             return Wake::ControlChange;
         }
 
-        // Wait until the storage index has caught up with the journal. Otherwise writes could reach
-        // the index after this pass, and would remain until the next pass.
+        // Wait until the storage index has caught up with the journal. Otherwise writes to a
+        // removed bucket could reach the index after this pass, and would remain until the next
+        // pass.
         let kv = self.kv.clone();
         let mut outcome =
             worker::run_blocking("removing a bucket", move || kv.wait_for_index_to_catch_up())

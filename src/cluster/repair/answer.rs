@@ -72,9 +72,9 @@ impl DigestPage {
 }
 
 impl Repair {
-    /// Responds with the Merkle root of each partition. Each partition comes with the peer's epoch
-    /// for it: the layout version in which its assignment last changed. A root is `None` if this
-    /// node has none, or if this node has another epoch.
+    /// Responds with the Merkle root of each partition. `partition_epochs` holds the peer's epoch
+    /// for each partition: the layout version in which the partition's assignment last changed. A
+    /// root is `None` if this node has no root for the partition, or has a different epoch for it.
     pub async fn handle_roots_request(
         &self,
         view: &View,
@@ -237,9 +237,10 @@ impl Repair {
                 .transpose()
         });
 
-        // Include the buckets that the peer is about to own. The peer also uses this request to
-        // recover damaged key ranges in those buckets. An empty page would wrongly suggest that it
-        // has lost no keys there.
+        // Include the buckets that the peer is about to own, not only those that both nodes own
+        // now. The peer also sends this request to recover key ranges that disk damage has
+        // destroyed. If those buckets were left out, the peer would conclude that it has lost no
+        // keys in them.
         let (local_node, assignment) = (self.cluster.identity.node, view.assignment(partition));
         let is_sent_to_peer = |bucket_id: &BucketId| {
             view.bucket_info(*bucket_id)

@@ -27,8 +27,8 @@ use ringfort_runtime::cluster::transport::{Lane, NoResponse};
 use ringfort_runtime::control::view::View;
 use ringfort_store::partition::skip_damaged;
 
-/// The maximum number of attempts per request. With retries, one lost message does not restart a
-/// comparison.
+/// The maximum number of attempts per request. Without retries, one lost message would force the
+/// whole comparison to start over.
 const ATTEMPTS_MAX: usize = 3;
 
 /// One comparison of a partition with its copy on `peer`.

@@ -1,6 +1,6 @@
-//! Computes this node's digests, and collects the digests of its peers. With them, any node can
-//! show whether all nodes have the same data and the same control state (the cluster metadata that
-//! Raft replicates).
+//! Computes digests (hashes) of this node's data and of its control state (the cluster metadata
+//! that Raft replicates), and collects the digests of its peers. By comparing them, any node can
+//! show whether all nodes agree.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

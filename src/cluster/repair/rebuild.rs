@@ -64,9 +64,10 @@ impl MissingFilesRecovery {
         }
     }
 
-    /// Restarts this node, or returns the reason why it cannot restart yet. `eligible_since` tracks
-    /// since when this node has been dispensable and its configuration valid. The peers must also
-    /// have checked their disks, and only checks that began after that time count.
+    /// Restarts this node, or returns the reason why it cannot restart yet. The node is eligible
+    /// for a restart while the cluster can spare it and its configuration is valid.
+    /// `eligible_since` records when it became eligible. The peers must also have found their disks
+    /// intact, in checks that began after that time.
     async fn try_restart(
         &self,
         eligible_since: &mut Option<Instant>,
@@ -91,8 +92,8 @@ impl MissingFilesRecovery {
     }
 
     /// Fails unless all peers have found their disks intact, in checks that began after
-    /// `earliest_check_at`. The refill must be able to read all of a peer's data. A peer may have
-    /// damage that its daily disk check (scrub) has not found yet.
+    /// `earliest_check_at`. The refill must be able to read all of a peer's data. The peer's daily
+    /// disk check (scrub) is not enough, because damage may have occurred since.
     async fn check_peer_disks(&self, earliest_check_at: Instant) -> Result<(), RestartBlocker> {
         let request = DiagnosisQuery::TablesIntact {
             max_age_ms: time::millis(earliest_check_at.elapsed()),

@@ -63,8 +63,9 @@ pub struct ScrubProgress {
     pub last_mismatch: Option<String>,
 }
 
-/// The state of a full check, which verifies all files. It runs after damage to a chunk (a piece of
-/// a large value). A peer also requests one before it copies its lost data from this node.
+/// The state of a full check, which verifies all files. A full check runs after damage to a chunk
+/// (a piece of a large value) is found. A peer also requests a full check before it copies its lost
+/// data from this node.
 #[derive(Clone, Copy, Default)]
 enum FullCheck {
     #[default]
@@ -369,8 +370,8 @@ impl Scrubber {
         priority: Priority,
         damaged_tables: &mut BTreeSet<u64>,
     ) -> Result<(), NodeError> {
-        // If the partition has failed a scan, recheck even the tables that passed earlier. The
-        // damage may have occurred since.
+        // If an earlier scrub could not read the partition, recheck even the tables that passed in
+        // this pass. The damage may have occurred since.
         let has_failed_scan = self.failed_partitions.lock().contains_key(&partition);
         let mut result = Ok(());
 
@@ -399,8 +400,9 @@ impl Scrubber {
                 (Err(NodeError::Corrupt { detail }), DiskCheckId::FieldTable(_)) => {
                     self.store.rebuild_field_indexes(&detail)
                 }
-                // Continue with the other files. This check may have failed on chunk pointers in a
-                // damaged table, which a later check will find.
+                // Continue with the other files. A chunk check reads its chunk pointers from the
+                // tables, so it may have failed because of a damaged table. That table's own check
+                // will find the damage.
                 (Err(error), _) => result = Err(error),
             }
         }

@@ -1,9 +1,9 @@
 //! Purges tombstones, the markers of deleted and expired keys. This module drives the state machine
 //! `proto::cluster::purge`, and responds to the purge requests of peers.
 //!
-//! A partition's first owner starts its purges. It finds the tombstones with a sweep: a scan of the
-//! partition's expiry index. If that owner is down, no other owner takes over, because a purge
-//! requires all members to be up anyway.
+//! Only a partition's first owner starts purges in that partition. It finds the tombstones with a
+//! sweep: a scan of the partition's expiry index. If the first owner is down, no other owner takes
+//! over, because a purge requires all members to be up anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -99,7 +99,8 @@ enum PurgeResponse {
 
 impl Repair {
     /// Whether this node may start a purge now: it is the first owner, and all members are up. A
-    /// node that has only just started purges nothing.
+    /// node that has only just started purges nothing, because it cannot tell yet which tombstones
+    /// are still needed to deduplicate retried writes.
     fn may_start_purge(&self, view: &View, partition: PartitionId) -> bool {
         view.assignment(partition).current.owners.first() == Some(&self.cluster.identity.node)
             && !op_expiry_clock().has_just_started
@@ -384,8 +385,8 @@ impl Repair {
         }
 
         if !page.tombstones.is_empty() {
-            // A tombstone must stay until the linked cluster (a second site) has received it. Read
-            // the unsent keys last, so that the result covers every tombstone that was read above.
+            // A tombstone must stay until the linked cluster (a second site) has received it. Look
+            // up the unsent keys only now. An earlier lookup could miss a newly written tombstone.
             let unsent_keys = (self.find_unsent_tombstones)(start_row.key.partition());
             page.tombstones
                 .retain(|(key, _)| !unsent_keys.contains(key));
@@ -431,7 +432,8 @@ impl Repair {
         tombstones: Vec<(WireKey, u64)>,
     ) -> Response {
         // A node that has only just started would disagree on every tombstone, so it refuses the
-        // whole request. A refusal costs no disk sync, and the peer retries sooner.
+        // whole request. Unlike a normal response, a refusal costs no disk sync, and makes the peer
+        // retry sooner.
         let is_ready = self.is_purgeable(view, partition) && !op_expiry_clock().has_just_started;
         if !is_ready || tombstones.len() > BATCH_LEN_MAX || purge_floor == u64::MAX {
             return Response::Refused(RefusalReason::Unavailable);
@@ -475,9 +477,9 @@ impl Repair {
     }
 
     /// Decides for each tombstone whether this node agrees to purge it. Each input is
-    /// `(key, fingerprint, whether this node owns the key)`. Returns the decisions, and the highest
-    /// timestamp among the tombstones that [`Self::agrees_to_purge`] accepted. May block on disk
-    /// I/O.
+    /// `(key, fingerprint, whether this node owns the key)`. Returns one flag per tombstone, and
+    /// the highest timestamp among the owned tombstones that [`Self::agrees_to_purge`] accepted.
+    /// May block on disk I/O.
     fn check_tombstones(
         &self,
         partition: PartitionId,
@@ -502,8 +504,8 @@ impl Repair {
         }
         agreement_flags.resize(tombstones.len(), false);
 
-        // A tombstone must stay until the linked cluster (a second site) has received it. Read the
-        // unsent keys last, so that the result covers every tombstone that was read above.
+        // A tombstone must stay until the linked cluster (a second site) has received it. Look up
+        // the unsent keys only now. An earlier lookup could miss a newly written tombstone.
         let unsent_keys = (self.find_unsent_tombstones)(partition);
         let agreement_flags = tombstones
             .iter()
@@ -514,9 +516,9 @@ impl Repair {
     }
 
     /// Whether this node agrees to purge a tombstone. An owner of the key agrees if it durably
-    /// holds the same tombstone and can drop it. A non-owner agrees if it holds nothing under the
-    /// key. When an owner agrees, `highest_timestamp` is raised to at least the tombstone's
-    /// timestamp.
+    /// holds the same tombstone and no longer needs it. A non-owner agrees if it holds nothing
+    /// under the key. When an owner agrees, `highest_timestamp` is raised to at least the
+    /// tombstone's timestamp.
     fn agrees_to_purge(
         &self,
         key: &IndexKey,
@@ -633,8 +635,8 @@ impl Worker<PurgeTaskState> for Repair {
                 continue;
             }
 
-            // Waiting for a down member does not count as a purge failure, because a down member
-            // raises a separate alarm.
+            // A purge that may not start yet does not count as a failure. If the cause is a down
+            // member, a separate alarm reports it.
             let job = CleanupJob::Purge(sweep.partition, sweep.section);
             if !self.may_start_purge(&view, sweep.partition) {
                 failures.clear(job);

@@ -110,8 +110,8 @@ impl Repair {
             .collect();
 
         let counters = &self.counters;
-        // Release the lock on the comparison ledger at the end of this statement, because the calls
-        // below take the same lock.
+        // Read this in a separate statement, so that the lock on `comparison_ledger` is released
+        // before the calls below take it again.
         let last_difference_duration_ms =
             self.comparison_ledger.lock().last_difference_duration_ms();
         let load_count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -159,8 +159,8 @@ impl Repair {
     }
 
     /// Returns the bytes of data in the partitions that this node owns, or `None` until all of them
-    /// have a Merkle tree. The on-disk size of the storage index would overstate this, because it
-    /// includes garbage.
+    /// have a Merkle tree. The size of the files on disk is not used, because they also hold
+    /// obsolete data.
     pub fn owned_bytes(&self) -> Option<u64> {
         let view = self.control.view();
         let local_node = self.cluster.identity.node;

@@ -2,8 +2,9 @@
 //! console and the command line.
 //!
 //! This differs from the number of partitions in transition (changing owners). A transition ends as
-//! soon as a read quorum has the data, so copies can still be missing afterwards. A partition can
-//! also be in transition although its new owners already have a copy, which they only merge.
+//! soon as a read quorum has the data, so copies can still be missing afterwards. Conversely, a
+//! partition can be in transition with no copy missing: its new owners already have copies, and
+//! only need to merge them.
 
 use super::{ListView, RingView, is_counted_owner};
 use ringfort_base::id::NodeId;
@@ -30,9 +31,9 @@ impl RingView {
         }
     }
 
-    /// The number of partitions whose data is missing on one of their first three owners. This can
-    /// be 0 while data moves, if a bucket's replica count `n` is not 3. So callers fall back to a
-    /// coarser count when it is 0.
+    /// The number of partitions whose data is missing on one of their first three owners. A bucket
+    /// whose replica count `n` is not 3 can still be moving data when this number is 0. Callers
+    /// then fall back to counting transfers or partitions in transition.
     fn partitions_missing_a_copy(&self) -> usize {
         let partitions = self.partitions.iter();
         partitions
@@ -47,8 +48,8 @@ fn awaits_copy(current: &ListView, next: Option<&ListView>) -> bool {
 }
 
 fn node_needs_copy(current: &ListView, next: Option<&ListView>, id: NodeId) -> bool {
-    // `synced` alone is not enough. A fourth or later owner can be synced without holding any data
-    // of the buckets with three replicas.
+    // `synced` alone is not enough. A bucket with three replicas uses only the first three owners.
+    // So a fourth or later owner can be synced without holding any data of that bucket.
     let has_copy = |list: &ListView| is_counted_owner(list, id) && list.synced.contains(&id);
     let target = next.unwrap_or(current);
     is_counted_owner(target, id) && !has_copy(target) && !has_copy(current)

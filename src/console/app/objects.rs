@@ -34,7 +34,7 @@ struct ObjectsPage {
     form: Form,
     classes: Vec<String>,
     object: Option<ObjectView>,
-    /// The alarms that objects have raised.
+    /// The app-defined alarms that objects have raised.
     raised_alarms: Vec<RaisedAlarm>,
     /// The class whose objects are listed.
     class: String,
@@ -142,8 +142,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
             .map(|object| objects_page.object = Some(object)),
     };
 
-    // Show the page with its forms even after an error. The object may not exist yet, and a method
-    // call creates it.
+    // Show the page with its forms even after an error. If the object does not exist yet, the user
+    // can create it by calling a method.
     let Err(problem) = load_result.map_err(Problem::from) else {
         return page::render(&objects_page);
     };

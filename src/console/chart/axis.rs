@@ -1,5 +1,5 @@
-//! Computes the axes of a chart. Labels are round values and times, and few enough to fit a phone's
-//! screen.
+//! Computes the axes of a chart. The labels show round values and times. There are few enough
+//! labels to fit a phone's screen.
 
 use crate::chart::Unit;
 use ringfort_base::time;

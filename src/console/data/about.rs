@@ -43,8 +43,8 @@ struct AboutPage {
     promise: Guarantees,
     /// The column names from the bucket's last CSV import.
     columns: Vec<String>,
-    /// The strongly consistent fields of a map bucket. Concurrent writes to the other fields are
-    /// merged.
+    /// The strongly consistent fields of a map bucket. In fields that are not listed here,
+    /// concurrent writes are merged.
     strong_fields: Vec<String>,
     partition_by: PartitionBy,
     success_message: &'static str,
@@ -133,7 +133,7 @@ pub async fn save_definition(
     form: Form,
 ) -> HandlerResult {
     let bucket = data::bucket_from_uri(&uri)?;
-    // Fail if the bucket was just removed, because `put_bucket` would create it again.
+    // Fail if the bucket no longer exists. Without this check, `put_bucket` would create it again.
     node.control.find_bucket(&bucket).await?;
 
     let BucketChange { n, r, w, ttl } = DEFINITION_FIELDS.parse_form(&form)?;

@@ -125,8 +125,9 @@ impl Condition {
     }
 
     /// Compares each value of the column with the condition's text, and returns whether `accepts`
-    /// is true for any result. As in an index, the column can have several values: one per sibling
-    /// (concurrent value of the key) and per JSON array element.
+    /// is true for any result. A column can have several values, because the key may have
+    /// concurrent values (siblings), and each element of a JSON array counts separately. An index
+    /// treats columns the same way.
     fn any_value_matches(&self, object: &Object, accepts: fn(Ordering) -> bool) -> bool {
         let now_ms = WallTime::now().as_millis();
         let matches = |json: &str| self.compare(json).is_some_and(accepts);

@@ -80,8 +80,8 @@ pub struct Editor {
     pub fields: Vec<Field>,
 }
 
-/// Formats a remaining time to live, such as `90m` or `14d`. Uses the largest unit that leaves at
-/// least two digits.
+/// Formats a remaining time to live, such as `90m` or `14d`. Uses the largest unit in which the
+/// number is at least 10.
 fn format_ttl(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let largest_unit = units.into_iter().find(|(unit_s, _)| seconds >= 10 * unit_s);
@@ -192,17 +192,18 @@ impl Editor {
         }
     }
 
-    /// Returns the form's write and its time to live, or `None` if the user changed nothing. A form
-    /// cannot show every value and expiry time exactly, so unchanged parts are taken from the
-    /// stored value.
+    /// Returns the write that the form requests and its time to live, or `None` if the user changed
+    /// nothing. A form cannot show every value and expiry time exactly, so unchanged parts are
+    /// taken from the stored value.
     fn write_if_changed(
         &self,
         target: &EditedKey,
         value: Option<&ReadValue>,
     ) -> Result<Option<(Action, Option<u64>)>, Problem> {
         let initial_form = Self::for_sibling(&target.bucket, &target.key, value, 0);
-        // Two cases always need a write. Either it replaces several siblings, or the key has
-        // changed since the form was opened, and the write must report that conflict.
+        // Even an unedited form needs a write in two cases. If the key has several siblings, the
+        // write replaces them. If the key has changed since the form was opened, the write fails
+        // and so reports the conflict.
         let unchanged_stored_value =
             if initial_form.merges || initial_form.base.state != self.base.state {
                 None
@@ -298,8 +299,8 @@ impl Editor {
     }
 }
 
-/// Builds a write that stores one of a key's siblings again. Also returns the sibling's remaining
-/// time to live in milliseconds.
+/// Builds a write that stores the content of the sibling at `sibling_index` again. Also returns the
+/// sibling's remaining time to live in milliseconds.
 fn sibling_to_write(value: &ReadValue, sibling_index: usize) -> Option<(Action, Option<u64>)> {
     let sibling = value
         .object
@@ -547,8 +548,8 @@ pub async fn delete(
     }
 }
 
-/// Deletes one key of a bulk selection, if the key is unchanged. `seen_etag` is the ETag of the
-/// values that the user saw. Succeeds if the key is already deleted.
+/// Deletes one of several keys that the user has selected, if the key is unchanged. `seen_etag` is
+/// the ETag of the values that the user saw. Succeeds if the key is already deleted.
 pub(super) async fn delete_if_unchanged(
     node: &Node,
     context: &RequestContext,

@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::form::Form;
 
-/// An object with more members is edited as text.
+/// The maximum number of form fields. An object with more members is edited as text.
 const FIELDS_MAX: usize = 40;
 
 /// One member of the object.
@@ -23,8 +23,8 @@ pub struct Field {
     pub is_text: bool,
 }
 
-/// The members of a JSON object, in their original order and with their raw JSON values. A map type
-/// would merge duplicate names, but the caller must detect them.
+/// The members of a JSON object, in their original order and with their raw JSON values. This is
+/// not a map, because a map would hide duplicate names from the caller.
 pub(super) struct JsonMembers(pub Vec<(String, Box<RawValue>)>);
 
 impl<'de> Deserialize<'de> for JsonMembers {

@@ -22,10 +22,10 @@ use serde_json::Value;
 
 /// The special column name that selects a search in all columns.
 pub const ANY_COLUMN: &str = "*";
-/// The time limit for filling one page from an index. It matters if the additional conditions
-/// reject most index matches.
+/// The time limit for filling one page from an index. Filling a page can take long if the search's
+/// other conditions reject most index matches.
 const FILTERING_TIME_MAX: Duration = Duration::from_secs(2);
-/// A column with a longer name is not offered for a search.
+/// A column is not offered for a search if its name is longer than this.
 const COLUMN_NAME_BYTES_MAX: usize = 64;
 /// How many values are sampled to discover a bucket's columns. Sampling is needed only if no import
 /// has recorded the columns.
@@ -69,8 +69,8 @@ pub async fn searchable_columns(node: &Node, bucket: &str) -> Result<Vec<Column>
             after: Vec::new(),
             direction: ScanOrder::Forward,
         };
-        // Ignore a failed read, because the columns are only suggestions. The bucket's index page
-        // shows them, and must open even without a read quorum.
+        // Ignore a failed read, because the columns are only suggestions. The page that manages the
+        // bucket's indexes shows them, and that page must load even without a read quorum.
         if let Ok(sample_page) = node
             .kv
             .list_between(bucket, range, Bounds::default(), SAMPLE_VALUE_COUNT, true)
@@ -159,8 +159,8 @@ impl TextSearch {
         let Ok(value) = serde_json::from_str(json) else {
             return self.is_in_text(json);
         };
-        // Search the raw JSON only for text with JSON syntax. An ordinary word would wrongly match
-        // member names.
+        // Search the raw JSON only if the search text has JSON syntax. In raw JSON, an ordinary
+        // word would wrongly match member names.
         self.is_in_value(&value) || (self.has_json_syntax && self.phrase.is_in(json))
     }
 
@@ -240,8 +240,8 @@ impl ValueSearch<'_> {
                 .query(self.bucket, &self.index_query(name.clone(), of_type, limit))
                 .await
             {
-                // The index has no match, but it finds only case-sensitive prefixes. Fall back to a
-                // scan, which may still find the text.
+                // The index has no match. A text index matches only case-sensitive prefixes, so
+                // fall back to a scan, which may still find the text.
                 Ok(page)
                     if self.after.is_none() && page.rows.is_empty() && of_type == Type::Text => {}
                 Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_))

@@ -23,8 +23,8 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind};
 use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::pointer;
 
-/// The maximum size of the table's HTML. It fits 100 keys of UUID length, and keeps the page and
-/// its assets within 150 KiB.
+/// The maximum size of the table's HTML. It has room for 100 keys of UUID length, and keeps the
+/// page and its assets within 150 KiB.
 const TABLE_BYTES_MAX: usize = 64 * 1024;
 /// The limit on the HTML size of one drop-down list of columns in the search form.
 const CHOICES_BYTES_MAX: usize = 5 * 1024;

@@ -18,8 +18,8 @@ use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::error::NodeError;
 
-/// The number of rows that a newest-first search fetches as a probe, to find out whether it can use
-/// an index.
+/// A newest-first search begins with a probe of this many rows. The probe shows whether the search
+/// can use an index.
 const PROBE_ROWS: usize = 16;
 /// The bookkeeping fields that Ringfort stores with each stateful object of the deployed app. The
 /// table hides them, because their columns would push the app's fields off the screen.
@@ -52,8 +52,8 @@ pub struct Listing {
     /// The total key count as text, such as `at least 10,000 keys`. To keep paging fast, it is
     /// empty on later pages, except in a newest-first listing.
     pub total: String,
-    /// Set if a newest-first listing stopped before it had examined all keys: the number of keys
-    /// that it did examine.
+    /// The number of keys that a newest-first listing has examined. `None` if it examined all keys,
+    /// or if the listing is in key order.
     pub newest_of: Option<u64>,
     pub search: Option<Search>,
 }
@@ -120,8 +120,8 @@ impl ListOptions<'_> {
                     ..Listing::default()
                 });
             }
-            // Paging backward has reached the first page. Read that page forward, to get a full
-            // page.
+            // Paging backward has reached the first key, so the page may be only partly filled.
+            // Read forward from the start instead, to get a full page.
         }
 
         let after: &[u8] = match before {
@@ -206,7 +206,8 @@ impl ListOptions<'_> {
                 return Ok(self.format_total(scope, &KeyScan::default()));
             }
             // Stop counting at twice the estimated key count. Just after a restart, the estimate is
-            // 0 even for a large bucket, and a full count would delay the page.
+            // 0 even for a large bucket, so the arm above does not skip the count. Without this
+            // limit, counting that bucket would delay the page.
             KeyScope::Prefix([]) => KeyScanBudget {
                 keys_max: KeyScanBudget::FOR_COUNTING
                     .keys_max
@@ -316,8 +317,8 @@ impl ListOptions<'_> {
             if table.rows.len() == page.rows.len() {
                 break (page, method, matched_column, table);
             }
-            // The rows exceed the table's size limit. Search again for fewer rows, to get the
-            // correct cursor for the next page.
+            // The rows exceed the table's size limit. The search's cursor points past the rows that
+            // did not fit, so the next page would skip them. Search again with a lower row limit.
             row_limit = table.rows.len();
         };
 

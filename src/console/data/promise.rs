@@ -24,7 +24,7 @@ pub struct Guarantees {
     pub weak: bool,
 }
 
-/// Describes the guarantees of a definition.
+/// Describes the guarantees of a bucket with this definition.
 pub fn describe_guarantees(definition: &Definition) -> Guarantees {
     let Definition {
         kind,

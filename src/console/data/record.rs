@@ -75,7 +75,7 @@ struct FieldRow {
     /// The digest of the field's untruncated value. A save compares it with the stored value's
     /// digest to detect a concurrent change.
     digest: String,
-    /// Whether the field is strongly consistent. Concurrent writes of other fields are merged.
+    /// Whether the field is strongly consistent. If it is not, concurrent writes to it are merged.
     is_strong: bool,
 }
 

@@ -1,7 +1,7 @@
-//! The pages of a register bucket. In a register, a program acquires an id, like a lock, and saves
-//! state under that id. A save by a former holder is refused, but this "refused state" is retained
-//! for comparison. One page lists the ids with their holders. The other shows one id's current
-//! state beside its refused states.
+//! The pages of a register bucket. Each id in a register works like a lock: a program acquires the
+//! id, becomes its holder, and saves state under it. A save by a former holder is refused, but this
+//! "refused state" is retained for comparison. One page lists the ids with their holders. The other
+//! shows one id's current state beside its refused states.
 
 use askama::Template;
 use axum::extract::State;

@@ -32,8 +32,8 @@ pub const PATH: &str = "/data/{bucket}/delete-keys";
 /// The size limit of a submitted form. It fits a full page of maximum-length keys in base64, each
 /// with its ETag.
 pub const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
-/// The time limit for starting the deletes of one request, so that the response arrives before a
-/// proxy times out.
+/// A request starts no further deletes after this time, so that its response arrives before a proxy
+/// times out.
 const DELETE_TIME_LIMIT: Duration = Duration::from_secs(15);
 
 #[derive(Template)]

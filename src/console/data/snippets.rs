@@ -2,8 +2,9 @@
 //! key, and run without editing.
 //!
 //! The bucket and the key are percent-encoded, so they need no escaping in any language. The
-//! programs read the API token from the environment, so that it is never stored in a file. They
-//! also read a very long URL from the environment, so that the page contains that URL only once.
+//! programs read the API token from the environment, so that it is never stored in a file. If the
+//! key's URL is very long, they read it from the environment too, so that the page contains that
+//! URL only once.
 
 use crate::data;
 
@@ -86,7 +87,8 @@ impl KeyUrl {
             host_and_port,
         } = self;
         let program = if self.is_short() {
-            // Replace the path only outside the URLs. The real URL may contain the placeholder path.
+            // Replace `PLACEHOLDER_PATH` only in the text between the URLs. The real URL may itself
+            // contain that path, and must not be rewritten.
             let text_between_urls: Vec<_> = program
                 .split(PLACEHOLDER_URL)
                 .map(|text| text.replace(PLACEHOLDER_PATH, path))

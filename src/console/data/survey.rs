@@ -45,8 +45,8 @@ impl KeyScanBudget {
 /// The keys that a scan covers.
 #[derive(Clone, Copy)]
 pub enum KeyScope<'a> {
-    /// The keys with a prefix. They are read in descending order. If the keys contain a timestamp
-    /// or a serial number, the scan therefore sees the newest keys first.
+    /// The keys with a prefix. They are read in descending order, so that the newest come first if
+    /// the keys end in a timestamp or a serial number.
     Prefix(&'a [u8]),
     /// The keys whose values match a search.
     Matches(&'a ValueSearch<'a>),

@@ -22,7 +22,7 @@ pub const COLUMNS_MAX: usize = 48;
 /// The maximum nesting depth at which an object is split into columns. A deeper object is shown in
 /// one cell, so that it does not displace other columns.
 const DEPTH_MAX: usize = 3;
-/// A nested object with more members than this is also shown in one cell.
+/// A nested object with more members than this is shown in one cell.
 const NESTED_FIELDS_MAX: usize = 12;
 /// The maximum number of fields extracted from one value. Together with the next two limits, it
 /// bounds the work per value.
@@ -74,7 +74,7 @@ pub struct KeyRow {
     pub listed: ListedKey,
     pub url: String,
     pub key: String,
-    /// The key in base64, for use in a form, which cannot submit arbitrary bytes.
+    /// The key in base64, because a form cannot submit arbitrary bytes.
     pub in_form: String,
     /// When the key was last written, in RFC 3339.
     pub at: String,

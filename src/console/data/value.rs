@@ -40,8 +40,8 @@ const PREVIEW_BYTES_MAX: usize = 16 * 1024;
 /// The maximum displayed length of the key's causal context (its encoded version vector). The copy
 /// button copies the whole context.
 const CONTEXT_CHARS_MAX: usize = 24;
-/// The maximum delay between a console write and its audit record. A later record is assumed to
-/// belong to another write.
+/// The maximum delay between a console write and its audit record. A record with a longer delay is
+/// assumed to belong to another write.
 const AUDIT_DELAY_MS_MAX: u64 = 30_000;
 /// The maximum length of a download's file name.
 const FILE_NAME_CHARS_MAX: usize = 64;
@@ -75,14 +75,14 @@ pub struct KeyPage {
     seen_version: SeenVersion,
     editor: Option<Editor>,
     takes_ttl: bool,
-    /// The URL to post to in order to keep one sibling and drop the others.
+    /// The URL of the `POST` action that keeps one sibling and drops the others.
     keep_url: String,
     delete_url: String,
     /// The names of the machines that store the key's replicas, separated by commas.
     owner_names: String,
     /// The user who last wrote the key, if that write was made in the console.
     edited_by: Option<String>,
-    /// The URL of the page that shows each owner's copy of the key.
+    /// The URL of the page that shows each machine's replica of the key.
     replicas_url: String,
     etag: String,
     snippets: Snippets,
@@ -320,7 +320,8 @@ impl KeyPage {
 }
 
 /// Returns the user who wrote the key's latest value, if it was written in the console. The audit
-/// log records a console edit shortly after the write, so the two are matched by time.
+/// log records a console edit shortly after the write, so the audit record is matched to the value
+/// by time.
 fn edited_by(node: &Node, bucket: &str, key: &Key, live_siblings: &[&Sibling]) -> Option<String> {
     let written_ms = live_siblings
         .iter()

@@ -1,5 +1,5 @@
-//! `/data/new`: a wizard that creates a bucket. It asks about the user's requirements, and first
-//! shows the guarantees that the bucket will have.
+//! `/data/new`: a wizard that creates a bucket. It asks about the user's requirements. Before
+//! creating the bucket, it shows the guarantees that the bucket will have.
 
 use std::collections::BTreeSet;
 

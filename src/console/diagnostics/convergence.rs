@@ -46,7 +46,7 @@ struct ConvergenceView {
     /// The number of machines that are not listed.
     omitted_machine_count: usize,
     partitions: Vec<PartitionRow>,
-    /// The number of further partitions that would be in `partitions`, but exceed the row limit.
+    /// The number of rows that are omitted from `partitions` because of `CONVERGENCE_ROWS_MAX`.
     omitted_partition_count: usize,
     owned_partition_count: usize,
     /// The work that repair has done since this machine started.
@@ -64,8 +64,9 @@ struct PartitionRow {
     /// entry is the owner's name and the age of the difference in seconds.
     differing_owners: Vec<(String, u64)>,
     key_count: u64,
-    /// The seconds since the local copy last matched another owner's copy, taking the maximum over
-    /// all other owners. `None` if there is no other owner, or if some copy has never matched.
+    /// The seconds since the local copy last matched another owner's copy. With several other
+    /// owners, this is the longest such time. `None` if there is no other owner, or if some copy
+    /// has never matched.
     last_match_age_s: Option<u64>,
 }
 
@@ -342,8 +343,8 @@ fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
         .iter()
         .filter(|row| row.differs_in.contains(&Part::Data))
         .collect();
-    // Both machines of a pair report the same difference, so halve the sum. Round up, because one
-    // machine may not have noticed the difference yet.
+    // If two copies differ, both of their machines count that difference, so halve the sum. Round
+    // up, because one machine may not have noticed the difference yet.
     let differing_pair_count = differing_nodes
         .iter()
         .filter_map(|row| row.differing)

@@ -188,7 +188,8 @@ impl TimelineView {
 }
 
 /// Removes the entries of alarms that were caused by another alarm, so that a machine failure takes
-/// only one row. The two alarms must both be raised, or both be cleared, at about the same time.
+/// only one row. An entry is removed only if the causing alarm has an entry of the same kind
+/// (raised or cleared) at about the same time.
 pub fn drop_consequent_alarms(entries: &mut Vec<EntryView>) {
     let parse_alarm = |entry: &EntryView| {
         Some((
@@ -293,9 +294,9 @@ pub fn entry_prose(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
-/// Cuts the search text down to the text of its first entry. A table cell can show two entries: an
-/// event and, after "Because:", its cause. Search text copied from the whole cell would match
-/// neither entry.
+/// Returns the first entry's text from a search text that was copied from a table cell. A cell can
+/// show two entries: an event and, after "Because:", its cause. A search for the whole cell would
+/// match neither entry.
 fn first_entry_text(cell_text: &str) -> &str {
     let mut entry_texts = cell_text.split("Because:");
     entry_texts
@@ -303,7 +304,7 @@ fn first_entry_text(cell_text: &str) -> &str {
         .unwrap_or(cell_text)
 }
 
-/// Returns the URL fragment that links to the entry with this id.
+/// Returns the HTML element id of an entry's row. Links use it as their URL fragment.
 pub fn anchor(id: &str) -> String {
     format!("e{}", id.replace('.', "-"))
 }

@@ -14,7 +14,8 @@ use ringfort_runtime::error::NodeError;
 /// the others by searching.
 const ROWS_MAX: usize = 50;
 
-/// The rules in the displayed version of the routing table, with the page's search and rule form.
+/// The rules in the displayed version of the routing table, with the page's search text and the
+/// values of its rule form.
 #[derive(Default)]
 pub struct Rules {
     pub all: Vec<Rule>,
@@ -28,7 +29,7 @@ pub struct Rules {
 #[derive(Default)]
 pub struct RuleForm {
     /// The current path of the rule to change, or empty for a new rule. The path identifies the
-    /// rule, because its position may change before the form is submitted.
+    /// rule, because the rule's position in the table may change before the form is submitted.
     pub original_path: String,
     pub path: String,
     /// The rule's target: a bucket, or the URL of a redirect.

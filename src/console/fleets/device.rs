@@ -3,7 +3,7 @@
 //!
 //! A fleet has access patterns such as `readings/{id}/`. A *part* is the set of keys that one
 //! pattern grants to this device, such as `readings/d7/`. If a part cannot be read, the page shows
-//! the error in its place, so that an admin can still block the device.
+//! an error for that part only. The rest of the page works, so an admin can still block the device.
 
 use askama::Template;
 use axum::extract::State;
@@ -83,12 +83,14 @@ enum PartContent {
     /// The part is in a file or register bucket. The page lists only its keys, which
     /// [`PatternView::keys`] already holds.
     Keys,
-    /// The part is a single key in a presence bucket, and no value is stored under that key.
+    /// The part is a single key in a bucket with presence enabled, and no value is stored under
+    /// that key.
     OnlyPresence,
     Failed(String),
 }
 
-/// The online status of one presence id: an id under which the device reports to a presence bucket.
+/// The online status of one presence id. A device reports that it is online under one or more such
+/// ids, each in a bucket with presence enabled.
 struct PresenceRow {
     bucket: String,
     id: String,

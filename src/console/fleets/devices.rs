@@ -48,8 +48,9 @@ pub struct Sighting {
     pub standing: Standing,
     /// When the presence id came online. For a departed id, when it went offline.
     pub at: String,
-    /// The time to live of the presence record. The page shows it as an upper bound on the age of
-    /// the last report. Only the machine that holds the record knows the exact age.
+    /// The time to live of the presence record. A record expires unless it is renewed, so the last
+    /// report is at most this old. The page shows this upper bound, because only the machine that
+    /// holds the record knows the exact age.
     pub ttl: String,
 }
 

@@ -113,8 +113,8 @@ impl PageForm {
         })
     }
 
-    /// Whether the submission rules out this form. It does if a submitted value of a hidden field
-    /// or button differs from all of this form's values for that name.
+    /// Whether the submission cannot have come from this form. Hidden fields and buttons have fixed
+    /// values, so any other value submitted under their names rules the form out.
     fn contradicts(&self, document: &Document<'_>, submitted: &Form) -> bool {
         let mut fixed_controls = self
             .controls
@@ -147,9 +147,8 @@ impl PageForm {
         missing_count == 0 || 2 * missing_count < submitted_names.len()
     }
 
-    /// Scores how well the form matches a submission. A control adds one if the submission includes
-    /// it. It subtracts one if the submission lacks it, although a browser always submits that kind
-    /// of control.
+    /// Scores how well the form matches a submission. A submitted control scores 1. A missing
+    /// control scores -1 if browsers always submit that kind of control, and 0 otherwise.
     fn match_score(&self, submitted: &Form) -> i32 {
         let control_score = |control: &Control| match control.kind {
             _ if submitted.has(&control.name) => 1,

@@ -24,7 +24,8 @@ pub struct LastEdit(Option<(EditId, HeaderValue)>);
 
 /// Identifies an edit (a form submission), to detect duplicates. It is a hash of the user, the
 /// action URL, the fields, and the audit log's latest sequence number. That number grows with every
-/// audited change, so a submission after such a change is not a duplicate.
+/// audited change. Identical submissions therefore count as duplicates only if no other audited
+/// change happened between them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct EditId(u64);
 

@@ -62,8 +62,8 @@ pub fn show_refusal(
         None if has_visible_control => {
             document.prepend(form.element, reason_html(problem, " autofocus"));
         }
-        // Show the reason at the top of the page. A form with only a button may be inside a table
-        // cell or a heading.
+        // The form has only buttons. Such a form may be inside a table cell or a heading, where the
+        // reason would not fit, so show the reason at the top of the page.
         None => show_refusal(document, None, submitted, problem),
     }
 }
@@ -97,8 +97,9 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
                 );
             }
             (_, None) | (ControlKind::File | ControlKind::Hidden | ControlKind::Button, _) => {}
-            // After a conflict, keep the freshly rendered version, not the submitted one. The user
-            // has now seen the conflict, so the next submission may overwrite the other change.
+            // After a conflict, leave the current version in the hidden field, instead of restoring
+            // the outdated version that was submitted. The user has now seen the conflict, so the
+            // next submission may overwrite the other change.
             (ControlKind::Version, _) if is_conflict => {}
             (ControlKind::Secret, Some("")) => {}
             (ControlKind::Secret, Some(_)) => clear_secret(&mut document[*id], name, problem),
@@ -113,7 +114,8 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
                     || submitted_value.contains("AGE-SECRET-KEY-") => {}
             (ControlKind::TextInput | ControlKind::Version, Some(submitted_value)) => {
                 document[*id].set_attr("value", submitted_value);
-                // Turn a date input into a text input, because a date input drops the time of day.
+                // Turn a date input into a text input. The submitted value may include a time of
+                // day, which a date input cannot show.
                 if document[*id].attr("type").as_deref() == Some("date")
                     && !submitted_value.is_empty()
                 {
@@ -144,9 +146,9 @@ fn is_url_with_password(submitted_value: &str) -> bool {
 
 /// Empties a control that held a secret.
 fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
-    // If another field caused the refusal, make the secret required, so that the corrected form is
-    // not saved without it. If the secret itself may be the cause, the user must be able to leave
-    // it out.
+    // If another field caused the refusal, mark this control as `required`, so that the user does
+    // not forget to enter the secret again. If the secret itself may be the cause, do not mark the
+    // control: omitting the secret may be the correction.
     let is_other_field_at_fault = problem.field.as_deref().is_some_and(|field| field != name);
     if is_other_field_at_fault {
         control.toggle_attr("required", true);
@@ -156,9 +158,9 @@ fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
     control.set_attr("placeholder", "Enter it again");
 }
 
-/// Finds the control that caused the problem: normally the field that the problem names. For
-/// invalid input without such a field, falls back to the form's only visible control. If there are
-/// several, falls back to the last file input.
+/// Finds the control that caused the problem. This is normally the field that the problem names. If
+/// the problem reports invalid input but names no visible field, returns the form's only visible
+/// control. If that form has several visible controls, returns its last file input, if any.
 fn offending_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
     let visible_controls: Vec<_> = form
         .controls

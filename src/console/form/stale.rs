@@ -1,5 +1,5 @@
-//! Refuses stale forms. A form is stale if somebody else changed its data after it was shown, and
-//! submitting it would undo that change.
+//! Refuses stale forms. A form is stale if somebody else changed the stored data after the form was
+//! shown. Submitting such a form would undo that change.
 //!
 //! A form with the HTML attribute `data-edit` gets a hidden field that lists a digest of each
 //! displayed value. On submission, the form's page is rendered again. A value has changed if its
@@ -40,8 +40,9 @@ pub fn shown_digests(document: &Document<'_>, form: &PageForm) -> String {
     field_digests.join(".")
 }
 
-/// Renders a hidden field that holds a version `tag`. [`check`] reports a conflict if the tag
-/// changes, as it does for a visible field. `tag` must be hexadecimal, because it is not escaped.
+/// Renders a hidden field that holds a version `tag`. [`check`] treats this field like a visible
+/// one, and reports a conflict if the tag changes. `tag` must be hexadecimal, because it is not
+/// escaped.
 pub fn version_field(name: &str, tag: &str) -> Safe<String> {
     Safe(format!(
         r#"<input type="hidden" name="{name}" value="{tag}" data-version>"#
@@ -52,7 +53,8 @@ pub fn version_field(name: &str, tag: &str) -> Safe<String> {
 /// submitted value. `document` is the freshly rendered page.
 pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
     // Report the most informative conflict first. The identity field comes first, because a
-    // recreated resource explains all other differences. The secrets field comes last.
+    // recreated resource explains all other differences. The secrets field comes last, because it
+    // does not show what changed.
     let mut field_names = Vec::from_iter(checked_field_names(form));
     field_names.sort_by_key(|name| (*name != IDENTITY_FIELD, *name == SECRETS_FIELD));
 

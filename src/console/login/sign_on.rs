@@ -1,5 +1,5 @@
 //! Single sign-on with OpenID Connect. `/sign-in/oidc` redirects the browser to the identity
-//! provider. The provider then redirects it to [`CALLBACK_PATH`].
+//! provider. The provider then redirects the browser to [`CALLBACK_PATH`].
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Uri, header};
@@ -19,8 +19,7 @@ pub use ringfort_admin::access::session::sign_on::CALLBACK_PATH;
 const NEXT_PATH_BYTES_MAX: usize = 2048;
 
 /// Returns the base URL that the browser used to reach this console. An attacker gains nothing by
-/// forging the host headers, because the provider redirects only to URLs that are registered with
-/// it.
+/// forging the host headers, because the identity provider redirects only to pre-registered URLs.
 fn base_url(context: &RequestContext, headers: &HeaderMap, uri: &Uri) -> String {
     let first_header_value =
         |name| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
@@ -71,8 +70,8 @@ pub async fn begin(
 }
 
 /// Handles the provider's callback. Responds with a page and a `Refresh` header, not with an HTTP
-/// redirect. After a redirect, the navigation would still be cross-site, so the browser would omit
-/// the `SameSite=Strict` session cookie.
+/// redirect. A redirect would continue a navigation that began on the provider's site, so the
+/// browser would omit the `SameSite=Strict` session cookie.
 pub async fn finish(
     State(node): State<Node>,
     context: RequestContext,

@@ -18,15 +18,16 @@ const BARS_MAX: u64 = 60;
 const BARS_MIN: u64 = 8;
 /// The number of labels on the time axis that fit on a phone.
 const TICKS_MAX: u64 = 4;
-/// The allowed tick positions, in percent of the plot's width. A label is centred on its tick.
-/// Closer to an edge, the label would overflow the plot on a phone.
+/// The allowed tick positions, in percent of the plot's width. A label is centred on its tick, so a
+/// tick closer to an edge would make its label overflow the plot on a phone.
 const TICK_POSITIONS_PERCENT: RangeInclusive<f64> = 12.5..=87.5;
 /// The minimum height of a bar's [`Segment`], so that a single error is visible among many other
 /// lines.
 const SEGMENT_HEIGHT_PERCENT_MIN: f64 = 3.0;
 
 const DAY_S: u64 = 86_400;
-/// The durations that one bar can cover, in seconds. A bar can also cover any whole number of days.
+/// The durations that one bar can cover, in seconds. If all of them are too short, a bar covers a
+/// whole number of days.
 const BAR_DURATIONS_S: [u64; 16] = [
     1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200,
 ];

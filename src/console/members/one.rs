@@ -45,7 +45,7 @@ pub const LEAVE_PATH: &str = "/members/{id}/leave";
 pub const REMOVE_PATH: &str = "/members/{id}/remove";
 /// The action that transfers the machine's partitions to a machine that owns none yet.
 pub const REPLACE_PATH: &str = "/members/{id}/replace";
-/// The action that creates an invite for a new machine that will replace this machine.
+/// The action that creates an invite for a new machine, which will replace the displayed machine.
 pub const INVITE_REPLACEMENT_PATH: &str = "/members/{id}/invite";
 
 /// The durations that the drain form offers, as (value, label) pairs. The first is the default.
@@ -88,7 +88,7 @@ struct MemberPage {
     may_operate: bool,
     may_invite: bool,
     /// The id and name of each machine that owns no partitions yet. Only such a machine can replace
-    /// this machine.
+    /// the displayed machine.
     replacement_candidates: Vec<(u64, String)>,
     join_commands: Option<JoinCommands>,
     /// Whether a removal was just refused because acknowledged writes would be lost.

@@ -30,8 +30,8 @@ const COMMON_ASSETS: [&str; 6] = [
     "vendor/htmx.min.js",
 ];
 
-/// Builds a machine with a maximum-length name, zone and drain reason. Every hundredth machine is
-/// draining.
+/// Builds a machine with a maximum-length name and zone. Every hundredth machine is draining, with
+/// a maximum-length drain reason.
 fn member(id: u64) -> MemberView {
     let is_draining = id.is_multiple_of(100);
     MemberView {
@@ -206,7 +206,8 @@ fn ten_thousand_machines_are_paged_within_the_size_limit() {
 
 #[test]
 fn next_links_list_each_machine_once_and_previous_links_retrace_the_pages() {
-    // Rows that need attention are the longest, so these are also the largest possible pages.
+    // Rows that need attention have the most HTML, so this test also checks the size of the largest
+    // possible pages.
     let rows_needing_attention = || {
         rows(15_000)
             .into_iter()

@@ -16,7 +16,7 @@ const MINUTE_S: u64 = 60;
 
 pub struct Workload {
     pub charts: Charts,
-    /// The names of the machines that did not report their counts, separated by commas.
+    /// The comma-separated names of the machines that did not report their statistics.
     pub uncounted_machines: String,
     /// The app's requests and background runs in the last minute, labelled with the app's name and
     /// version. `None` if no app is deployed.
@@ -88,8 +88,8 @@ impl Workload {
         }
         traffic_rows.retain(|row| row.total.calls > 0.0);
 
-        // Count requests to the app, not runs of its handlers, because a refused request never
-        // reaches a handler.
+        // Count the app's client requests and its background runs. Counting request handler runs
+        // instead of requests would miss refused requests, which never reach a handler.
         let belongs_to_app =
             |series: &Series| kind_of_request(series) == Some("App") || is_background_run(series);
         let app = node

@@ -1,8 +1,8 @@
 //! Draws the ring (the assignment of partitions to machines) as 256 partitions around a circle.
-//! Three concentric bands show each partition's first three owners. An outer band marks the
-//! partitions that need attention. Each machine has its own colour, and is hatched while it is
-//! down. Partitions with the same owners are drawn side by side, because numeric order would
-//! produce thin stripes.
+//! Three concentric bands show each partition's first three owners. A fourth band, outside these
+//! three, marks the partitions that need attention. Each machine has its own colour, and is hatched
+//! while it is down. Partitions with the same owners are drawn side by side, because numeric order
+//! would produce thin stripes.
 //!
 //! All of a machine's arcs in one band are drawn as a single dashed SVG circle. The circle's
 //! `pathLength` is 256, so one unit of dash length is one partition.
@@ -17,7 +17,7 @@ use ringfort_cluster::ring::ReplicaHealth;
 use ringfort_cluster::ring::{PartitionView, RingView};
 use ringfort_proto::cluster::ring::health::Health;
 
-/// The radius of each owner's band, the outermost first.
+/// The radii of the three bands that show owners, the outermost first.
 const BAND_RADII: [&str; 3] = ["88", "76", "64"];
 
 /// One dashed SVG circle, which draws all arcs of one style in one band.
@@ -235,8 +235,8 @@ fn start_degrees(position: usize) -> String {
 }
 
 /// Builds a `stroke-dasharray` with one dash for each run of consecutive positions. The result has
-/// an even number of dash and gap lengths, and they add up to 256. This keeps SVG from repeating
-/// the pattern. `positions` must be sorted.
+/// an even number of dash and gap lengths, because SVG repeats an odd-length list. The lengths add
+/// up to 256, so the pattern covers the circle exactly once. `positions` must be sorted.
 fn dash_array(positions: &[usize]) -> String {
     let mut text = String::new();
     let mut previous_end = 0;

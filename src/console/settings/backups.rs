@@ -43,8 +43,8 @@ pub(super) struct BackupsPage {
     /// Whether the cluster has a recent backup.
     coverage: CoverageView,
     has_restore_result: bool,
-    /// If this cluster was restored from another cluster's backup, this describes that backup. It
-    /// is cleared when an admin promotes this copy to replace the original cluster.
+    /// The backup from which this cluster was restored, if that backup came from another cluster.
+    /// The field is cleared when an admin promotes this cluster to replace the original one.
     restored_copy: Option<RestoredCopy>,
 }
 
@@ -61,7 +61,8 @@ struct ProgressPage {
 
 impl BackupsPage {
     pub(super) async fn load(node: &Node, context: &RequestContext, forms: SettingsForms) -> Self {
-        // Ignore the list of unresponsive machines, because the settings forms already show it.
+        // `cluster_status` also returns the unresponsive machines. Ignore them, because the
+        // settings forms on this page already list them.
         let ((machines, _), s3_result) = tokio::join!(
             node.backups.cluster_status(),
             Box::pin(node.s3_backups.list())

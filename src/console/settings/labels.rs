@@ -6,7 +6,8 @@ pub const VENDOR_PATH: &str = "/settings/vendor";
 pub const CONNECTIONS_PATH: &str = "/settings/connections";
 pub const SIGN_ON_PATH: &str = "/settings/sign-on";
 
-/// The display texts and the page of one group of settings. Each group has its own form.
+/// Describes one group of settings: its display texts, and the page that shows it. Each group has
+/// its own form.
 pub struct GroupLabel {
     pub name: &'static str,
     /// The path of the page that contains the form.

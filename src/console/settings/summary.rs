@@ -157,7 +157,8 @@ struct SummaryPage {
 impl SummaryPage {
     /// Returns the value to show on a card, or `None` if its feature is not set up.
     fn card_value(&self, card: &FeatureCard) -> Option<&str> {
-        // Mail needs an SMTP relay; recipients alone do not count as a setup.
+        // Mail counts as set up only if an SMTP relay is configured. Recipients alone are not
+        // enough.
         if card.path == labels::MAIL_PATH && self.settings.configured().mail.is_none() {
             return None;
         }

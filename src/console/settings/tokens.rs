@@ -51,8 +51,9 @@ struct TokensPage {
     /// An example command that uses the new token.
     example_command: String,
     buckets: Vec<String>,
-    /// Warnings about the new token's restrictions. Each names a bucket or other resource that the
-    /// token is restricted to but cannot access.
+    /// Warnings about the new token's restrictions. A token can be restricted to a list of
+    /// resources, such as buckets. Each warning names a listed resource that the token still cannot
+    /// access.
     warnings: Vec<String>,
 }
 
@@ -151,8 +152,8 @@ fn parse_ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
 }
 
 /// Builds example shell commands for a new token, based on its first allowed resource. For a
-/// bucket, they write a key, and read it back if the token may read. If the token may not write,
-/// they list keys.
+/// bucket, the commands write a key, and read it back if the token may read. If the token may not
+/// write, the only command lists keys.
 fn example_commands(node: &Node, rights: &Rights) -> String {
     match rights.areas.first().map(Area::resource) {
         Some(AreaResource::Document(name)) => return format!("ringfort document get {name}"),

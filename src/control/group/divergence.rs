@@ -1,6 +1,7 @@
 //! Detects nodes whose Raft logs (histories) have diverged, and never merges such logs. Logs
 //! diverge if the disks of a majority of the voters are rolled back. Those voters then reuse terms
-//! and indexes, so Raft itself does not notice. See `proto::control::history`.
+//! and indexes for different entries. Raft compares entries only by term and index, so it does not
+//! notice. See `proto::control::history`.
 //!
 //! Before its first command, each leader begins a branch: a run of entries that is identified by a
 //! random id. A log summary lists the branches of a log. A follower checks the leader's log summary
@@ -26,8 +27,8 @@ use ringfort_proto::level::FormatLevel;
 /// How often a node without a leader compares its history with its peers'. This is also the timeout
 /// of each comparison request.
 pub const HISTORY_COMPARISON_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a divergence is reported after it was last seen. This is long enough to span a restart
-/// of the peer.
+/// How long a divergence is reported after it was last seen. The report thus persists while the
+/// diverged peer restarts.
 const DIVERGENCE_TTL: Duration = Duration::from_secs(15);
 
 /// A peer whose history differs from this node's.
@@ -90,7 +91,8 @@ impl Inner {
     /// Begins this leader's branch, unless it has done so already. Returns false if the
     /// `BeginBranch` entry was not committed.
     pub(super) async fn begin_branch(&self) -> bool {
-        // Branches require format level 4. The level is the version of the cluster's data formats.
+        // Branches exist only from format level 4 on. The format level is the version of the
+        // cluster's data formats. At a lower level there is nothing to log, so report success.
         if self.state_view.borrow().state.level() < FormatLevel::FOUR {
             return true;
         }
@@ -119,7 +121,7 @@ impl Inner {
             && !self.is_outdated_ballot(ballot)
     }
 
-    /// Whether this node's vote is higher than `ballot`, which then belongs to a former leader. The
+    /// Whether `ballot` belongs to a former leader, because this node has cast a higher vote. The
     /// history of a former leader is not checked: it may lack entries without having diverged, and
     /// Raft rejects that leader anyway.
     fn is_outdated_ballot(&self, ballot: Ballot) -> bool {
@@ -141,7 +143,8 @@ impl Inner {
         }
 
         // A later generation means that an operator has chosen the leader's history in a disaster
-        // recovery. The leader's snapshot then replaces this node's state.
+        // recovery. Accept that leader even if the logs have diverged, because its snapshot will
+        // replace this node's state.
         let local_summary = self.client.log_summary();
         let is_chosen_by_recovery = leader_generation > self.client.generation()
             && leader_summary.contains(&local_summary).is_some();

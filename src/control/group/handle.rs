@@ -68,9 +68,10 @@ fn unable_response(reason: impl ToString) -> Response {
     Response::Unable(reason.to_string())
 }
 
-/// Whether `command` is a self-report of a node other than `from`. A node may report only on
-/// itself. The exception is a command that is wrapped as an operator's action. That exception does
-/// not apply to `ClusterChange::ReportProgress`.
+/// Whether `command` reports on a node other than the sender `from`. A node may report only on
+/// itself, for example its addresses or a data loss. An operator may act for any node, so a command
+/// that is wrapped as an operator's action is exempt. `ClusterChange::ReportProgress` is never
+/// exempt.
 fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     if let Command::IfUnchanged { command, .. } = command {
         return is_report_for_another_node(command, from);
@@ -123,9 +124,9 @@ impl Inner {
             Request::CompareHistory(log_summary) => self.handle_compare_history(&log_summary),
 
             // Entries and snapshot chunks are accepted only under two conditions. First, the vote
-            // guard must allow the leader's term; it restricts a node that may have lost data.
-            // Second, the leader must have sent a log summary to prove that the two logs have not
-            // diverged.
+            // guard must allow the leader's term. (The vote guard restricts a node that may have
+            // lost votes or entries.) Second, the leader must have sent a log summary to prove that
+            // the two logs have not diverged.
             Request::Append { ballot, .. } if is_senders_ballot(ballot) && !may_accept(ballot) => {
                 self.refuse_leader(|vote| Response::Appended(AppendOutcome::HigherVote(vote)))
             }
@@ -186,7 +187,8 @@ impl Inner {
             Request::HasLostVote => Response::HasLostVote(self.vote_guard().has_lost_vote()),
             Request::Status => Response::Status(Box::new(self.status())),
 
-            // Elections, proposals and reads require that both nodes have the same generation.
+            // Elections, proposals and reads require that both nodes have the same generation. A
+            // sender with a lower generation was already refused above.
             Request::Vote { .. }
             | Request::PreVoteCheck { .. }
             | Request::Propose(_)
@@ -236,8 +238,8 @@ impl Inner {
         }
     }
 
-    /// Grants a pre-vote if this node may vote, has no live leader, and has no newer log than the
-    /// candidate.
+    /// Grants a pre-vote if this node may vote, has no live leader, and its log is not newer than
+    /// the candidate's.
     fn handle_pre_vote(&self, candidate_last_entry: Option<EntryId>) -> Response {
         let would_vote = self.vote_guard().may_vote() && candidate_last_entry >= self.last_entry();
         Response::PreVoteGranted(would_vote && !self.has_live_leader())
@@ -248,8 +250,8 @@ impl Inner {
         from: NodeId,
         encoded_command: &[u8],
     ) -> Response {
-        // A node that was removed from the cluster can still send requests. It stays connected
-        // until it has also been removed from the voters.
+        // Refuse a node that was removed from the cluster. Such a node can still send requests,
+        // because it stays connected until it has also been removed from the Raft voters.
         if self.state_view.borrow().state.was_removed(from) {
             return Response::Proposed(ProposalOutcome::Unavailable(
                 "this node is no member any more".to_owned(),
@@ -305,7 +307,8 @@ impl Inner {
         has_majority && self.log.stalled_for() < LEADER_DISK_STALL_MAX
     }
 
-    /// Resets the election timer after a message from a leader, unless its ballot is outdated.
+    /// Resets the election timer after a message from a leader, unless the leader's ballot is
+    /// outdated.
     pub(super) fn reset_election_timer(&self, ballot: Ballot) {
         let is_current_leader =
             ballot.is_committed && Vote::from(ballot) >= self.raft.metrics().borrow().vote;

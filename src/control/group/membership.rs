@@ -17,8 +17,8 @@ use ringfort_proto::control::voters::{Candidate, GroupMembership, MajorityAtRisk
 
 /// How long to wait for a membership change to commit.
 const CHANGE_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of entries that a learner may lag behind and still become a voter. This
-/// allows for entries in flight.
+/// The maximum number of entries that a learner may lag behind and still become a voter. Some lag
+/// is normal, because entries may still be in flight.
 const LEARNER_LAG_ENTRIES_MAX: u64 = 16;
 
 /// Why a membership change was not confirmed. The change may still commit.

@@ -86,8 +86,8 @@ impl Group {
     }
 }
 
-// The reasons for `ProposeError::Unavailable`. Its message begins by naming the Raft group, so "it"
-// and "its" refer to that group.
+// The reasons for `ProposeError::Unavailable`. That error's message names the Raft group before the
+// reason, so "it" and "its" in these strings mean the group.
 const NO_LEADER: &str = "it has no leader";
 const NO_MAJORITY: &str = "no majority of its voters answers";
 const TOO_MANY_PROPOSALS: &str = "too many changes are under way";
@@ -109,7 +109,8 @@ fn time_left(deadline: Instant) -> Duration {
 enum ResourceGuard<'g> {
     Exclusive(RwLockWriteGuard<'g, ()>),
     Shared(RwLockReadGuard<'g, ()>),
-    /// The command cannot invalidate the precondition of any conditional command.
+    /// No lock is needed, because the command changes nothing that a conditional command checks.
+    /// See `Inner::lock_resource`.
     NotNeeded,
 }
 
@@ -227,7 +228,8 @@ impl Inner {
     /// A conditional command applies only if its resource has not changed since the caller read it.
     /// Such a command takes the lock exclusively, so that the leader can evaluate the condition
     /// before logging. A command that has lost a race is therefore never logged. The repair of a
-    /// damaged log relies on this, because it cannot evaluate conditions after a lost entry.
+    /// damaged log cannot evaluate conditions after a lost entry, so it relies on every logged
+    /// command having met its condition.
     async fn lock_resource(
         &self,
         command: &Command,
@@ -243,8 +245,9 @@ impl Inner {
         if command.is_conditional() {
             let guard = timeout(time_left(deadline), lock.write()).await.ok()?;
 
-            // Wait until the whole log is applied. An earlier command may have timed out and
-            // released the lock, but can still take effect.
+            // Wait until the whole log is applied, so that the condition is evaluated on the latest
+            // state. An earlier command may have timed out and released the lock, but can still
+            // take effect.
             let log_end_index = index_after(self.last_entry());
             let is_applied = self
                 .wait_until_applied(log_end_index, time_left(deadline))
@@ -372,9 +375,9 @@ impl Inner {
         Err(self.unconfirmed_leadership_failure())
     }
 
-    /// Returns a read index if a majority has confirmed this leader since `started_at`. This
-    /// fallback counts slow responses too. openraft ignores responses that take longer than a
-    /// heartbeat interval, although they are valid confirmations.
+    /// Returns a read index if a majority has confirmed this leader since `started_at`. This is a
+    /// fallback for openraft's own check, which ignores responses that take longer than a heartbeat
+    /// interval. Such responses are valid confirmations, so they count here.
     fn read_index_confirmed_since(&self, started_at: Instant) -> Option<u64> {
         let ballot = self.leader_ballot()?;
         let confirmed_at =
@@ -393,8 +396,8 @@ impl Inner {
         Some(last_committed.index + 1)
     }
 
-    /// Returns the outcome to report when leadership was not confirmed in time. It names the likely
-    /// cause.
+    /// Returns the outcome to report when leadership was not confirmed in time. The outcome names
+    /// the likely cause.
     fn unconfirmed_leadership_failure(&self) -> ProposalOutcome {
         unavailable(if self.log.stalled_for() >= CONTROL_HEARTBEAT_INTERVAL {
             SLOW_DISK

@@ -50,8 +50,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 struct NetworkFaults {
     cut_links: BTreeSet<(u64, u64)>,
     frozen_nodes: BTreeSet<u64>,
-    /// The id of the node behind the slow link, and until when the link is busy in each direction:
-    /// `[to the node, from the node]`.
+    /// The id of the node behind the slow link, and the time at which the link becomes free in each
+    /// direction: `[to the node, from the node]`.
     slow_link: Option<(u64, [Instant; 2])>,
 }
 
@@ -268,7 +268,8 @@ fn copy_files(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
     for file in std::fs::read_dir(from).unwrap() {
         let file = file.unwrap();
-        // Skip `.new` files: the journal may still be preparing its next segment.
+        // Skip temporary `.new` files. The journal may still be preparing its next segment in such
+        // a file.
         if file
             .path()
             .extension()

@@ -22,8 +22,8 @@ use ringfort_proto::control::election::ElectionAction;
 
 /// How often a follower sends `Request::LeaderContact`. The response has the leader's commit index
 /// and the time since a majority last confirmed the leader. To authorize an operator's request, the
-/// follower needs a response that is at most two seconds old. This interval tolerates three lost
-/// responses in a row.
+/// follower needs a response that is at most two seconds old. At this interval, the follower polls
+/// four times in those two seconds, so three responses in a row may be lost.
 const LEADER_CONTACT_INTERVAL: Duration = Duration::from_millis(500);
 /// The tick interval of an idle node. A follower is idle if its election timer cannot expire before
 /// the next tick. A leader is idle if it is not waiting for its disk.
@@ -68,7 +68,8 @@ struct Ticker {
 fn reset_if_due(last_run_at: &mut Option<Instant>, interval: Duration) -> bool {
     let now = time::mono();
 
-    // Allow half a tick of slack, because the last tick may have been late.
+    // Allow half a tick of slack. If the last run was slightly late, the next run would otherwise
+    // be postponed by a whole tick.
     if let Some(last_run_at) = *last_run_at
         && now.saturating_duration_since(last_run_at) + CONTROL_TICK / 2 < interval
     {
@@ -159,7 +160,8 @@ impl Ticker {
         members: &Members,
         ballot: Ballot,
     ) -> Duration {
-        // Keep restarting the election timer, so that a deposed leader waits before it campaigns.
+        // `record_vote` restarts the election timer. Call it at every tick, so that this node, once
+        // deposed, waits before it starts an election.
         group
             .election_timer()
             .record_vote(Uptime::now().as_millis(), random_u64());
@@ -216,7 +218,7 @@ fn start_election(group: &Arc<Inner>) {
     });
 }
 
-/// Requests one voter's pre-vote, and starts the election once a majority has granted it.
+/// Requests one voter's pre-vote, and starts the election once a majority has granted pre-votes.
 async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
     let request = Request::PreVoteCheck {
         last_entry: group.last_entry(),
@@ -272,8 +274,9 @@ async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
         .unconfirmed
         .is_none_or(|(_, required_index)| required_index <= applied_end_index)
     {
-        // Replace an unconfirmed contact only once it can be confirmed. If it were replaced at
-        // every response, a node that always lags slightly would never confirm any contact.
+        // The previous unconfirmed contact, if any, can now be confirmed, so the new contact takes
+        // its place. If every response replaced the unconfirmed contact, a node that always lags
+        // slightly would never confirm any contact.
         let previous_contact_at = contact
             .unconfirmed
             .map(|(previous_contact_at, _)| previous_contact_at);

@@ -58,7 +58,8 @@ impl OutgoingTransfers {
         let transfer_id = random_u64();
 
         // Every request carries the cluster's generation (a number that each disaster recovery
-        // increases). Fragments carry 0, because the peer checks only the reassembled request.
+        // increases). Fragments carry the generation 0, because the peer checks only the generation
+        // of the reassembled request.
         let encode = |request: Request| request.encode(0);
 
         let fragments: Vec<Vec<u8>> = (0..)

@@ -36,7 +36,8 @@ use ringfort_base::limits::CONTROL_HEARTBEAT_INTERVAL;
 use ringfort_base::time;
 
 /// The timeout of an append is three round trips, clamped to these bounds. A heartbeat always uses
-/// the maximum, because it measures the round-trip time.
+/// the maximum. Heartbeats measure the round-trip time, so they must succeed even if the last
+/// measurement is too low.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// The minimum timeout for sending the leader's log summary, which the peer checks for diverged
@@ -100,9 +101,9 @@ impl RaftClient {
 
         let response = self.send(to, request, timeout).await?;
         if response == Response::NeedsIntroduction {
-            // The peer wants the log summary. Either the peer has restarted and forgotten its
-            // earlier check, or it was upgraded and this node does not know yet that it supports
-            // the check.
+            // The peer wants the log summary. The peer may have restarted and forgotten its earlier
+            // check. Or this node skipped the check, because it does not know yet that the peer was
+            // upgraded.
             *self.peer(to).log_verified_ballot.lock().await = None;
             self.ensure_log_verified(to, ballot).await?;
         }
@@ -222,7 +223,7 @@ impl PeerConnection {
         let last_committed = rpc.leader_commit.map(EntryId::from);
         let last_entry = rpc.entries.last().map(|entry| EntryId::from(entry.log_id));
 
-        // A heartbeat does not replace the pending append.
+        // An append without entries is a heartbeat. It does not replace the pending append.
         if last_entry.is_none() {
             let response = self
                 .spawn_append(ballot, previous_entry, Vec::new(), last_committed)
@@ -408,7 +409,7 @@ impl RaftNetwork<RaftTypes> for PeerConnection {
     }
 
     /// Retries an unreachable node at every heartbeat. With a longer backoff, a reconnected node
-    /// would conclude that the leader has failed before the next retry reaches it.
+    /// would hear nothing for too long, and conclude that the leader has failed.
     fn backoff(&self) -> Backoff {
         Backoff::new(std::iter::repeat(CONTROL_HEARTBEAT_INTERVAL))
     }

@@ -43,7 +43,7 @@ pub struct LogCache {
     entries: BTreeMap<u64, LoggedEntry>,
     /// The membership changes among `entries`, by index.
     memberships: BTreeMap<u64, Members>,
-    /// The last entry in the snapshot when the journal was opened.
+    /// The last entry that the snapshot covered at the time the journal was opened.
     last_in_snapshot: Option<EntryId>,
     /// The last purged entry.
     pub last_purged: Option<EntryId>,
@@ -143,8 +143,8 @@ impl LogCache {
     }
 
     /// Checks the log after a replay. Fails with `Corrupt` if entries are missing between the
-    /// snapshot and the log. A log that ends before the snapshot is left unchanged: openraft then
-    /// purges it, which writes a `PurgeCheckpoint` record.
+    /// snapshot and the log. A log that ends before the snapshot's last entry is left unchanged.
+    /// openraft then purges that log, which writes a `PurgeCheckpoint` record.
     pub fn finish_replay(&mut self) -> Result<(), JournalError> {
         if index_after(self.last_purged) > index_after(self.last_in_snapshot) {
             let last_purged_index = index_after(self.last_purged) - 1;
@@ -309,9 +309,9 @@ impl LogCache {
     }
 
     /// Computes the journal position at which a replay must start after a purge, and forgets the
-    /// groups before it. `purge_sequences` holds one sequence number, that of the purge's
-    /// `PurgeCheckpoint` record. Returns `None` if the position is unknown or is the start of the
-    /// journal.
+    /// groups before it. The only element of `purge_sequences` is the sequence number of the
+    /// purge's `PurgeCheckpoint` record. Returns `None` if the position is unknown or is the start
+    /// of the journal.
     pub fn advance_replay_start(&mut self, purge_sequences: &[Sequence]) -> Option<Position> {
         // A replay needs both the `PurgeCheckpoint` record and the oldest retained entry.
         let purge_group_start =

@@ -8,7 +8,7 @@ use ringfort_base::codec;
 use ringfort_base::codec::DecodeError;
 
 /// The version of the record format. Adding a variant to [`RaftRecord`] or to the state machine's
-/// commands does not change it. Version 1 predates Raft.
+/// commands does not change the version. Version 1 predates Raft.
 pub const VERSION: u8 = 3;
 /// The tag that is included in the checksum, so that other data does not decode as a record.
 pub const CHECKSUM_TAG: &[u8] = b"control record";

@@ -69,8 +69,8 @@ pub fn repair_member_if_damaged(
     Ok(Some((corruption, quarantine_dir)))
 }
 
-/// Returns the losses that a repair recorded in the last audit entry of `state`. A node with peers
-/// has no losses.
+/// Returns the losses that a repair recorded in the last audit entry of `state`. Returns nothing
+/// for a node with peers, because its repair loses nothing.
 pub(super) fn recorded_losses(state: &State) -> Vec<String> {
     match state.audit.entries().next_back() {
         Some(entry) if other_members(state, None).len() <= 1 => vec![entry.description.clone()],
@@ -91,7 +91,8 @@ pub(super) struct DamagedDirectory {
     ballot: Option<Ballot>,
     /// The last entry that is known to have been committed.
     last_committed: Option<EntryId>,
-    /// Whether the journal was closed cleanly, and its last record group is intact.
+    /// Whether the journal was closed cleanly, and its last record group is intact. False if the
+    /// directory is marked as outdated.
     has_intact_end: bool,
 }
 
@@ -154,7 +155,8 @@ impl DamagedDirectory {
                 };
 
                 // A purge checkpoint is written when old entries are purged. It counts as a gap,
-                // because a leader's snapshot may have replaced the earlier entries at this point.
+                // because the purge may have followed the installation of a leader's snapshot. The
+                // entries before the checkpoint may then differ from the committed ones.
                 if matches!(record, RaftRecord::PurgeCheckpoint(_)) {
                     gaps_before += 1;
                 }
@@ -188,7 +190,8 @@ impl DamagedDirectory {
 
                 // Mark the entries up to `id` as committed. An entry before a gap is uncertain,
                 // because a lost record may have replaced it. Such an entry is marked only if it
-                // has the same term and leader as `id`.
+                // has the same term and leader as `id`, because a leader never replaces its own
+                // entries.
                 for (_, salvaged_entry) in self.entries.range_mut(..=id.index).rev() {
                     if salvaged_entry.is_committed {
                         break;
@@ -204,9 +207,9 @@ impl DamagedDirectory {
         }
     }
 
-    /// The directory of the journal for user data. It also holds two files of local metadata.
-    /// `memory` records this node's peers and any loss of Raft state. `marks` records the version
-    /// of the partition layout that this node has adopted.
+    /// The directory of the journal for user data. It also holds two files of local metadata. The
+    /// file `memory` records this node's peers and any loss of Raft state. The file `marks` records
+    /// the version of the partition layout that this node has adopted.
     fn journal_dir(&self) -> PathBuf {
         self.dir.with_file_name("journal")
     }
@@ -252,8 +255,9 @@ impl DamagedDirectory {
             };
         }
 
-        // As the only voter, this node would become the leader at once, although it lacks entries
-        // that its peers have. Start it as a learner (non-voting member) instead.
+        // The salvaged membership may list this node as the only voter. The node would then become
+        // the leader at once, although it lacks entries that its peers have. Start it as a learner
+        // (non-voting member) instead.
         if start_snapshot.membership.members.is_sole_voter(local_node) {
             let voters = vec![peers.iter().map(|node| node.0).collect()];
             start_snapshot.membership.members = Members {
@@ -309,7 +313,7 @@ impl DamagedDirectory {
             self.entries.range(next_index(&self.base_snapshot)..)
         {
             // `Command::Bootstrap` initializes the cluster, and is the first command. A gap before
-            // it therefore contained no command.
+            // it therefore contained no command, and is not a loss.
             let has_no_earlier_command = match &entry.content {
                 EntryContent::Command(command) => matches!(**command, Command::Bootstrap(_)),
                 EntryContent::Blank | EntryContent::Members(_) => {
@@ -430,8 +434,8 @@ impl SingleNodeRepair {
         self.compensate_for_gap(identity)
     }
 
-    /// Skips the ids that lost entries may have issued. Also initializes the cluster again if its
-    /// `Command::Bootstrap` is lost.
+    /// Skips the ids that lost entries may have issued. Also initializes the cluster again if the
+    /// entry with `Command::Bootstrap` is lost.
     fn compensate_for_gap(&mut self, identity: JournalIdentity) -> Result<(), JournalError> {
         let state = &mut self.snapshot.state;
         if self.skipped_bucket_numbers.is_none() {
@@ -445,8 +449,8 @@ impl SingleNodeRepair {
             return Ok(());
         }
 
-        // The old secret is lost. A new secret invalidates all existing causal contexts (the
-        // version tokens that clients send back with a write).
+        // The secret for causal contexts (the version tokens that clients send back with a write)
+        // is lost. Generate a new secret, which invalidates all existing contexts.
         let context_secret = rng::array().map_err(JournalError::io("asking for randomness"))?;
         let created_ms = WallTime::now().as_millis();
         let cluster_identity = ClusterIdentity {
@@ -478,8 +482,8 @@ impl SingleNodeRepair {
         let old_state = &self.snapshot.state;
         let mut new_state = old_state.clone();
 
-        // Raise the format level first, because the entry that raised it may be among the lost
-        // ones.
+        // First raise the format level (version of the data formats) to the level that the command
+        // needs. The entry that originally raised the level may be lost.
         let raise_result = match command.level().to_stored() {
             Some(format) => new_state.apply(Command::RaiseFormatLevel(format)).map(drop),
             None => Ok(()),
@@ -505,7 +509,8 @@ impl SingleNodeRepair {
         }
 
         // Drop a command that assigns the id of a node, token or invite. The id that it originally
-        // assigned is unknown, and a later entry may have revoked that id.
+        // assigned is unknown, and a later entry may have revoked that id. Under a new id, the
+        // node, token or invite would escape that revocation.
         if new_state.id_counters().node_token_invite_ids
             != old_state.id_counters().node_token_invite_ids
         {
@@ -544,9 +549,10 @@ fn adopt_orphaned_buckets(
     stored_buckets: &StoredBuckets,
     skipped_numbers: Range<u32>,
 ) -> Vec<String> {
-    // The repair assigned a new id to each bucket that was created after the gap, which separates
-    // the bucket from its data. Find such buckets by id, not by name: restoring into an existing
-    // bucket also gives that name a new id.
+    // The repair assigned a new id to each bucket that was created after the gap. Such a bucket is
+    // now empty, because its data is stored under the old id. Find these buckets by their new ids.
+    // Looking for new names would miss some, because a restore into an existing bucket also assigns
+    // a new id.
     let recreated_buckets = state
         .user_buckets()
         .filter(|(_, bucket)| sequence_number_of(bucket.id) >= skipped_numbers.end);
@@ -562,8 +568,9 @@ fn adopt_orphaned_buckets(
         )
     }));
 
-    // Suspend the deployed app. The state of the app's objects may be in one of the renamed
-    // buckets. A running app would then recreate every object with an empty state.
+    // Suspend the deployed app. The state of the app's objects may be in one of the adopted
+    // buckets, whose names are new. A running app would not find that state, and would recreate
+    // every object with an empty state.
     if !adopted_buckets.is_empty() && state.sections.app.active_version().is_some() {
         state.sections.site_app_state.is_suspended = true;
     }

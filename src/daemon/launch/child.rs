@@ -34,8 +34,8 @@ impl Child {
         self.pid.as_raw_pid().cast_unsigned()
     }
 
-    /// Waits for the child's exit. This method is cancel safe. After it returns, the pid may belong
-    /// to another process.
+    /// Waits for the child's exit. This method is cancel safe. After it returns, the kernel may
+    /// reuse the pid, so the handle must not be used again.
     pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
             if let Some((_, status)) =

@@ -1,6 +1,6 @@
-//! Buffers the last lines of a release's standard error in the launcher, the process that started
-//! the release. Normally the release's supervisor process reports crashes. If the supervisor itself
-//! crashes, the launcher writes the crash report, and has only these lines for it.
+//! The launcher starts a release as a child process, and keeps the last lines of the child's
+//! standard error. Normally that child, the supervisor, writes the crash reports. If the supervisor
+//! itself crashes, the launcher writes the report, with these lines as the only log.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
@@ -51,8 +51,8 @@ impl StderrTail {
     /// this program through `exec`, and has left `descriptor` open.
     pub fn adopt(descriptor: Option<i32>) -> io::Result<Self> {
         match descriptor.and_then(memory::inherited_pipe) {
-            // Clone the inherited descriptor to set close-on-exec, so that child processes do not
-            // inherit the pipe.
+            // The inherited descriptor lacks close-on-exec. `try_clone` sets that flag on the copy,
+            // so that child processes do not inherit the pipe.
             Some(pipe) => Self::start_forwarding(pipe.try_clone()?.into()),
             None => Ok(Self::default()),
         }

@@ -16,8 +16,8 @@ use ringfort_cli::output::{Failure, parse_body};
 use ringfort_runtime::procfs;
 use ringfort_store::slots::Trial;
 
-/// How long the release may take to become ready. That takes a second after a clean stop, but after
-/// a power cut the journal is replayed first.
+/// How long the release may take to become ready. A start takes about a second after a clean stop.
+/// After a power cut it takes much longer, because the journal is replayed first.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -198,8 +198,8 @@ async fn check_ready(client: &Client) -> Result<(), Failure> {
     }
 }
 
-/// Checks that the node is ready, and has reached the Raft leader since it started. A release that
-/// cannot reach the leader would never receive a rollback command.
+/// Checks that the node is ready, and has reached the Raft leader since it started. Rollback
+/// commands arrive through Raft, so a release that cannot reach the leader would never receive one.
 async fn check_started(client: &Client) -> Result<(), Failure> {
     check_ready(client).await?;
 

@@ -1,11 +1,12 @@
 //! Replaces this process with the program of a newer release, once that release can no longer be
-//! rolled back. The service may be unable to overwrite the originally installed program, for
-//! example in a container. This takeover still keeps the launcher (the node's first process) and
-//! the CLI commands up to date.
+//! rolled back. This takeover keeps the launcher (the node's first process) and the CLI commands up
+//! to date. It works even if the service cannot overwrite the originally installed program, for
+//! example in a container.
 //!
-//! An upgrade stores each release in a slot, a directory under the data directory. Only the slot's
-//! owner executes the program in a slot. Root therefore gets the new CLI commands only by replacing
-//! the installed program (`cli::install::replace`).
+//! An upgrade stores each release in a slot, a directory under the data directory. A command is
+//! delegated to a slot's program only if the user who runs the command owns the slots. If another
+//! user owns them, root gets the new CLI commands only when the installed program is replaced
+//! (`cli::install::replace`).
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -38,8 +39,8 @@ const STATE_ENV: &str = "RINGFORT_LAUNCHER_STATE";
 /// configuration file. An invalid edit of that file must not stop a running service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LauncherState {
-    /// The launcher's pid. Child processes also inherit the state, but ignore it because their pid
-    /// differs.
+    /// The launcher's pid. Child processes inherit the state through the environment, but ignore it
+    /// because this pid is not their own.
     pub pid: u32,
     /// The data directory.
     #[serde(rename = "data")]
@@ -50,8 +51,8 @@ pub struct LauncherState {
     /// The log filter.
     #[serde(rename = "log")]
     pub log_filter: String,
-    /// The pid of the running supervisor, the launcher's child process. It runs the same release as
-    /// the new launcher.
+    /// The pid of the running supervisor, the launcher's child process. The supervisor runs the
+    /// same release as the new launcher.
     #[serde(rename = "supervisor")]
     pub supervisor_pid: Option<u32>,
     /// The descriptor of the pipe with that supervisor's standard error.
@@ -60,7 +61,8 @@ pub struct LauncherState {
 }
 
 impl LauncherState {
-    /// Reads the state that the previous launcher in this process passed on before its `exec`.
+    /// Reads the state from the environment. Returns `None` unless a launcher has replaced itself
+    /// with this program through `exec`.
     pub fn inherited() -> Option<Self> {
         let state: Self = serde_json::from_str(&std::env::var(STATE_ENV).ok()?).ok()?;
         (state.pid == std::process::id()).then_some(state)
@@ -74,8 +76,8 @@ impl LauncherState {
 /// Delegates the command line to the newer release that has taken over from this program. Returns
 /// only if there is no such release, or it cannot be started.
 ///
-/// This runs before the command line and the configuration are parsed, because both may be valid
-/// only for that release.
+/// This runs before the command line and the configuration are parsed, because they may contain
+/// options and keys that only the newer release knows.
 pub fn exec_newer_release(arguments: &[OsString]) {
     // Never delegate in one of the service's child processes. Its parent has already chosen the
     // release.
@@ -105,8 +107,8 @@ pub fn exec_newer_release(arguments: &[OsString]) {
         return;
     }
 
-    // The takeover record is a file that names the launcher's release. A second `ringfort run` must
-    // not change this record while the service is running.
+    // The takeover record is a file that names the launcher's release. `become_launcher` writes
+    // this record, so a second `ringfort run` must not call it while the service is running.
     let is_service_running =
         || matches!(data_dir::lock(&data_dir), Err(DataDirError::InUse { .. }));
     let is_run_command = arguments.first().is_some_and(|command| command == "run");
@@ -207,7 +209,8 @@ pub fn become_launcher(
     error
 }
 
-/// Removes the takeover record unless it names this program's release.
+/// Removes the takeover record, the file that names the launcher's release, unless that release is
+/// this program's.
 pub fn remove_stale_record(data_dir: &Path) {
     if Takeover::read(data_dir).is_some_and(|takeover| takeover.release != release::own())
         && let Err(error) = Takeover::remove(data_dir)
@@ -222,8 +225,8 @@ fn installed_program_path(
     data_dir: &Path,
     previous_takeover: Option<&Takeover>,
 ) -> io::Result<PathBuf> {
-    // This program's file may be gone, because a later upgrade removes the slot of the running
-    // launcher.
+    // This program's file may have been deleted, because an upgrade can remove the slot of the
+    // running launcher. In that case, use the file's former path.
     let own_path = program::path_if_replaced()
         .map_or_else(program::executable_path, |path| Ok(path.into()))?;
     match previous_takeover {

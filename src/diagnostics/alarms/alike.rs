@@ -1,7 +1,7 @@
 //! Handles alarms that several machines raise at once. Some kinds of alarm usually have one
-//! external cause, such as a wrong token. These are merged into a single alarm. An alarm of any
-//! other kind is annotated if all machines raise it, because a shared cause is then likelier than
-//! independent failures.
+//! external cause, such as a wrong token. These are merged into a single alarm. Other alarms, such
+//! as a slow disk, stay separate. If all machines raise such an alarm, it gets a note that suggests
+//! a shared cause, which is then likelier than independent failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,8 @@ use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::{Alarm, AlarmDocument, is_same_cause, merge_by_cause};
 use ringfort_proto::resource;
 
-/// The minimum number of machines for the note that suggests a shared cause. Two machines may have
-/// the same problem by chance.
+/// The note about a shared cause is added only in a cluster of at least this many machines. Two
+/// machines may have the same problem by chance.
 const CLUSTER_WIDE_MACHINES_MIN: usize = 3;
 
 impl Alarms {
@@ -27,8 +27,8 @@ impl Alarms {
             .collect()
     }
 
-    /// If every machine raises the same alarm about itself, appends a note to those alarms that
-    /// suggests a shared cause.
+    /// If every machine raises the same alarm about itself, appends a note to each of those alarms.
+    /// The note suggests a shared cause.
     pub(super) fn add_cluster_wide_notes(&self, alarms: &mut [Alarm]) {
         let member_ids = self.member_ids();
         let local_node = self.cluster.identity.node;
@@ -124,8 +124,8 @@ impl Alarms {
                 continue;
             };
 
-            // The merged alarm shows the details of only one alarm. Use those of the later alarm if
-            // the earlier one does not name all of its resources.
+            // The merged alarm shows the details of only one alarm. Use the details of
+            // `later_alarm` if it names a resource that `earlier_alarm` does not.
             if !names_all_resources_of(earlier_alarm, &later_alarm) {
                 std::mem::swap(earlier_alarm, &mut later_alarm);
             }
@@ -190,7 +190,8 @@ fn cluster_wide_note(machine_count: usize) -> String {
     )
 }
 
-/// Returns the alarm codes that all of `member_ids` report about themselves.
+/// Returns the alarm codes that all of `member_ids` report about themselves, if that suggests
+/// shared infrastructure as the cause.
 fn cluster_wide_codes<'c>(
     member_ids: &BTreeSet<NodeId>,
     self_reported_codes: impl Iterator<Item = (&'c str, NodeId)>,

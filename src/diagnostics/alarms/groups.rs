@@ -73,8 +73,8 @@ fn describe_refusals(cause: &str, count: u64, group: &RefusalView) -> String {
 
 /// Adds the callers, buckets and start times of the groups to the finding.
 ///
-/// A fleet is a set of devices with common rights and limits. If a fleet's rights or limits may
-/// have caused the refusals, adds that fleet too.
+/// A caller may be a fleet: a set of client devices with common rights and limits. If those rights
+/// or limits may have caused the refusals, also records the fleet as `limiting_fleet`.
 pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &State) -> Finding {
     for group in groups {
         let caller_resource = group
@@ -88,7 +88,7 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
                 .as_ref()
                 .filter(|caller_resource| caller_resource.kind == ResourceKind::Fleet)
         {
-            // An empty name means that the fleet was removed.
+            // Record a fleet that has been removed with an empty name.
             let fleet_name = if state.sections.fleets.contains_key(&fleet.name) {
                 &fleet.name
             } else {

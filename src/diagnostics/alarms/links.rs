@@ -11,8 +11,8 @@ use ringfort_proto::cluster::member::view::{ConnectionState, PeerState, Status};
 use ringfort_proto::control::members::Member;
 
 /// An alarm is raised if the failure detector suspects a node this many times within
-/// [`FLAPS_WINDOW`]. One suspicion may be due to a load spike. Two may be a single event that two
-/// nodes observed.
+/// [`FLAPS_WINDOW`]. One suspicion may be due to a load spike. Two suspicions may come from a
+/// single event, if two nodes observed it.
 const SUSPICIONS_ALARM_THRESHOLD: usize = 3;
 /// A round trip this long raises an alarm. For scale, a round trip between continents takes 200 ms.
 const ROUND_TRIP_ALARM_THRESHOLD: Duration = Duration::from_millis(250);
@@ -126,8 +126,8 @@ fn describe_slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> O
 /// Reports members that often fail to respond. `suspicion_counts` holds how often each peer was
 /// suspected to be down in the last [`FLAPS_WINDOW`].
 ///
-/// If this node has several peers and all of them reach the threshold, its own network is the
-/// likely cause. The only finding is then about this node.
+/// If there are several peers and all of them reach `SUSPICIONS_ALARM_THRESHOLD`, the likely cause
+/// is this node's own network. The function then returns a single finding, about this node.
 pub(super) fn flapping_member_findings<'n>(
     local_node: NodeId,
     suspicion_counts: &BTreeMap<NodeId, usize>,

@@ -56,8 +56,8 @@ pub(super) fn down_findings(
     }
 
     let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
-    // If a different or untrusted node responds at the member's address, report that, whatever the
-    // reason for which the member is down.
+    // A different or untrusted node may respond at the member's address. Report this identity
+    // failure whenever the member is not alive, regardless of `peer.reason`.
     let identity_failure = connect_failure.clone().filter(|connect_failure| {
         matches!(
             connect_failure.kind,
@@ -81,8 +81,8 @@ pub(super) fn down_findings(
                 .unwrap_or_default()
         );
         let advice = "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
-        // Delay the alarm. If a machine is killed or frozen, `has_recent_messages` remains true for
-        // a moment.
+        // Delay the alarm. `has_recent_messages` remains true for a moment after a machine is
+        // killed or frozen, and the alarm would then wrongly blame the network.
         findings.push(Finding {
             raise_delay_ms: 2 * millis(RECENT_CONTACT_WINDOW),
             ..Finding::new(Code::MemberDown, subject, cause, advice)
@@ -177,8 +177,9 @@ fn describe_connect_failure(failure: &ConnectionFailure) -> String {
             "This machine opens no further connections: its local ports are used up, or it has lost its address"
         }
         ConnectionFailureKind::NoSuchName => "DNS does not know its name",
-        // Do not quote the peer's error message. It wrongly suggests that an unknown machine has
-        // taken over the address.
+        // Return early, so that the peer's error message is not quoted below. That message ("this
+        // key is not known here") wrongly suggests that an unknown machine has taken over the
+        // address.
         ConnectionFailureKind::NotAdmitted => {
             return " Ringfort runs there, but has not admitted this machine yet.".to_owned();
         }

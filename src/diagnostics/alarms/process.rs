@@ -15,8 +15,8 @@ use ringfort_runtime::procfs;
 /// How long the alarm stays raised after the node last hit its limit of open files. While new
 /// connections wait to be accepted, the node hits the limit repeatedly, which extends the alarm.
 const FILE_LIMIT_ALARM_DURATION: Duration = Duration::from_secs(5);
-/// A node counts as starved of CPU time if it waits for a CPU for at least this percentage of the
-/// time. For scale, a node waits 10 % of the time if two programs share each core.
+/// A node counts as starved of CPU time if it spends at least this percentage of its time waiting
+/// for a CPU. For scale, a node waits 10 % of the time if two programs share each core.
 const CPU_WAIT_PERCENT_THRESHOLD: u64 = 40;
 /// This rate of major page faults raises an alarm. Each fault waits some milliseconds for the disk,
 /// which slows requests.

@@ -1,6 +1,6 @@
-//! Raises alarms if too few nodes are up for a quorum. There are two kinds of quorum: that of a
-//! partition's replicas, and that of the voters in the Raft group, which replicates the cluster's
-//! configuration. Each alarm names the missing nodes.
+//! Raises alarms if too few nodes are up for a quorum. Reads and writes need a quorum of a
+//! partition's replicas. Changes to the cluster's configuration need a quorum of the Raft group's
+//! voters. Each alarm names the missing nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,8 +41,8 @@ impl Alarms {
             }
         }
 
-        // Report a missing leader only if there is no other explanation for it: a lost majority of
-        // voters, or a diverged Raft log.
+        // Do not report a missing leader if a lost majority of voters or a diverged Raft log
+        // already explains it.
         let has_known_cause = findings
             .iter()
             .any(|finding| finding.key.code == Code::NoControl);
@@ -220,8 +220,9 @@ fn replica_finding(state: &State, reachable_nodes: &BTreeSet<NodeId>) -> Option<
         return Some(Finding::of_cluster(Code::NoQuorum, cause, advice));
     }
 
-    // Warn only if the cluster can survive a failure when all nodes are up. If it cannot, it was
-    // configured that way, and the console's status badge already shows that.
+    // Warn that one more failure would break a quorum, unless this is true even with all nodes up.
+    // Such a cluster is configured without redundancy, which the console's status badge already
+    // shows.
     let all_members = state.members.keys().copied().collect();
     if tolerated_failures == Some(0)
         && failure_margin(state, &all_members)

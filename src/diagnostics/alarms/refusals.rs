@@ -1,6 +1,6 @@
 //! Raises an alarm when many requests from devices (clients) are refused. Usually another alarm
-//! names the cause, and this alarm shows the effect. There may be no other alarm, so this one also
-//! names the error code and the clients. Its text never quotes a request.
+//! names the cause, but not always. This alarm therefore names the error code and the affected
+//! clients. Its text never quotes a request.
 
 use super::groups;
 use crate::alarms::Alarms;
@@ -57,9 +57,9 @@ impl Alarms {
     }
 }
 
-/// Returns the reason for the refusals, without any text that a client supplied. The error message
-/// for a client's mistake may quote a value or a token, so it is used only for a few safe error
-/// codes.
+/// Returns the reason for the refusals, without any text that a client supplied. If the cluster is
+/// at fault, the reason is the last error message. If the client is at fault, that message may
+/// quote a value or a token, so it is used only for a few safe error codes.
 fn refusal_reason(refused_share: &RefusedShare, state: &State) -> Option<String> {
     match (refused_share.code, refused_share.cause) {
         (_, RefusalCause::Cluster)
@@ -73,8 +73,8 @@ fn refusal_reason(refused_share: &RefusedShare, state: &State) -> Option<String>
     }
 }
 
-/// Returns the name of the requested bucket, if that bucket has been removed. Requests for a bucket
-/// that never existed are reported by [`groups`], once they recur.
+/// Returns the name of the requested bucket, if that bucket has been removed. Returns `None` for a
+/// bucket that never existed. The [`groups`] module describes such requests if they recur.
 fn removed_bucket<'m>(refused_share: &'m RefusedShare, state: &State) -> Option<&'m str> {
     refused_share
         .code_stats

@@ -34,8 +34,8 @@ impl Alarms {
     }
 }
 
-/// Describes the two machines that share a node id. `local_address_clause` is either empty or `, at
-/// ADDRESS`, with this machine's address.
+/// Describes the two machines that share a node id. `local_address_clause` gives this machine's
+/// address in the form ", at 10.0.0.1:7400", or is empty.
 fn describe_both_machines(duplicate: DuplicateNode, local_address_clause: &str) -> String {
     match duplicate {
         DuplicateNode::RefusedLocally {

@@ -1,6 +1,6 @@
-//! Writes a sample of this node's metrics to the log `blackbox/figures` every ten seconds. Each
-//! metric is called a *figure* ([`ringfort_observe::figures`]). The [`BlackBox`] copies a node's
-//! logs to peers, including this log. If the disk is full or slow, samples are lost, but nothing
+//! Writes a sample of this node's metrics to the log `blackbox/figures` every ten seconds. The enum
+//! `Figure` in [`ringfort_observe::figures`] lists the metrics. The [`BlackBox`] copies this log to
+//! peers, like the node's other logs. If the disk is full or slow, samples are lost, but nothing
 //! blocks.
 
 use std::collections::BTreeMap;
@@ -29,12 +29,12 @@ use ringfort_store::log_file::{SizeLimits, Writer};
 /// The sampling interval. It is short, so that a resource leak shows in several samples before it
 /// kills the process. A day of samples takes 5 MiB.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The size limit of this node's log of figures, enough for three days of samples.
+/// The size limit of this node's metrics log, enough for three days of samples.
 const FIGURES_LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The size of one log segment. When the log is full, its oldest segment is deleted.
 const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
 
-/// The directory of the figures, under `blackbox`.
+/// The directory of the metrics log, under `blackbox`.
 pub const FIGURES_DIR: &str = "figures";
 
 const SIZE_LIMITS: SizeLimits = SizeLimits {
@@ -42,7 +42,7 @@ const SIZE_LIMITS: SizeLimits = SizeLimits {
     total_bytes: FIGURES_LOG_BYTES_MAX,
 };
 
-/// The request rate figure of each operation, in the order of
+/// The request rate metric of each operation, in the order of
 /// `CounterSnapshot::counts_by_operation`.
 const RATE_FIGURES: [Figure; OPERATION_COUNT] = [
     Figure::GetRate,
@@ -53,7 +53,7 @@ const RATE_FIGURES: [Figure; OPERATION_COUNT] = [
     Figure::OtherRequestRate,
 ];
 
-/// The latency figures. Each entry is the operation's index (0 is get, 1 is put), the figure, and
+/// The latency metrics. Each entry is the operation's index (0 is get, 1 is put), the metric, and
 /// its percentile.
 const LATENCY_FIGURES: [(usize, Figure, u64); 4] = [
     (0, Figure::GetP50, 50),
@@ -71,7 +71,7 @@ struct CounterSnapshot {
     disk_free_bytes: Option<u64>,
 }
 
-/// The open log of figures, and the sequence number of its next line.
+/// The open metrics log, and the sequence number of its next line.
 struct FiguresLog {
     writer: Writer,
     next_line_number: u64,
@@ -94,8 +94,8 @@ impl BlackBox {
         }
     }
 
-    /// Computes the figures for the time between two snapshots. [`append_sample`] later adds those
-    /// that are read from `/proc`.
+    /// Computes the metrics for the time between two snapshots. [`append_sample`] later adds the
+    /// metrics that are read from `/proc`.
     fn figures_since(
         &self,
         before: &CounterSnapshot,
@@ -121,8 +121,8 @@ impl BlackBox {
         figures
     }
 
-    /// Responds with the last lines of the log named `log_name`. The log is this node's own, unless
-    /// `source_node` is set. In that case it is this node's copy of the log of `source_node`.
+    /// Responds with the last lines of the log named `log_name`. If `source_node` is set, reads the
+    /// local copy of that node's log. If it is `None`, reads this node's own log.
     pub async fn log_tail(
         &self,
         source_node: Option<NodeId>,
@@ -215,7 +215,7 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
     figures
 }
 
-/// Adds the figures that are read from `/proc` to the sample, and appends it to the log.
+/// Completes the sample with metrics from `/proc`, and appends the sample to the log.
 fn append_sample(
     log: Option<FiguresLog>,
     dir: PathBuf,
@@ -261,7 +261,7 @@ fn open_log(dir: PathBuf) -> io::Result<FiguresLog> {
     })
 }
 
-/// The state of the background worker that samples the figures.
+/// The state of the background worker that samples the metrics.
 #[derive(Default)]
 pub struct FigureSampling {
     previous_snapshot: Option<CounterSnapshot>,

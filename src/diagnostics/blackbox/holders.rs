@@ -134,7 +134,8 @@ impl BlackBox {
     }
 }
 
-/// For each node with a black box in `data_dir`, the time of its newest log line there.
+/// The time of the newest log line in each black box in `data_dir`, keyed by the node that wrote
+/// the logs.
 pub fn last_log_times(data_dir: &Path) -> BTreeMap<NodeId, String> {
     let boxes = list_boxes(
         &data_dir.join(BLACKBOX_DIR).join(PEERS_DIR),

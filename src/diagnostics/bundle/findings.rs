@@ -30,7 +30,7 @@ mod tests;
 const PAST_EVENTS_MAX: usize = 8;
 /// The number of stack frames that are shown, enough to identify the caller.
 const FRAMES_MAX: usize = 3;
-/// Stack frames are truncated to this length, which drops their generic type parameters.
+/// Stack frames are truncated to this length, to cut off long lists of generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
 /// A pool is a limited resource, such as connections. It is reported as full at this percentage of
 /// its limit.
@@ -79,8 +79,8 @@ pub struct Findings {
     pub current: Vec<Finding>,
     /// Changes that raise no alarm and may be intended, such as a sustained rise in a request rate.
     pub trends: Vec<Finding>,
-    /// Work that is waiting: scheduled versions of the customer's documents, and paused tasks,
-    /// import sources and sinks.
+    /// Work that is waiting: versions of the customer's documents that take effect later, and any
+    /// task, import source or sink that is paused.
     pub pending: Vec<String>,
     /// The latest changes to data or settings, newest first. Excludes those in `removals`.
     pub latest_changes: Vec<String>,
@@ -114,7 +114,8 @@ impl Findings {
         let mut trends = causes::correlate(documents, &mut current);
         let mut unalarmed_changes = changes::column_change_findings(documents);
         unalarmed_changes.extend(changes::buckets_dropped_from_sinks(documents));
-        // Drop the changes that another finding already lists as a possible cause.
+        // Drop the changes that another finding already lists as a possible cause. A change is
+        // recognized there by its timestamp.
         unalarmed_changes.retain(|change| {
             !current
                 .iter()
@@ -203,8 +204,9 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .copied()
         .filter(|alarm| causing_alarm(&alarms, alarm).is_none())
     {
-        // Some codes usually have one common cause on all machines. Their alarms were already
-        // merged during collection, so do not group them again.
+        // Some alarms, such as those about a wrong token, usually have one cause on all machines.
+        // They were already merged when they were collected from the nodes, so do not group them
+        // again.
         let has_common_cause =
             Code::from_name(&text_at(root, "/code")).is_some_and(Code::has_common_cause);
         let is_same_problem = |other: &&Value| {
@@ -418,8 +420,8 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
 }
 
 /// Reports pools (limited resources, such as connections) that are nearly full. A node with a full
-/// pool closes idle connections or ends long polls early. Clients see no error, so nothing else
-/// reveals the problem.
+/// pool closes idle connections or ends long polls early. Clients get no error from that, so only
+/// this finding reveals the problem.
 fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
     let full_pools = document_items(documents, "requests", "/pools")
         .iter()
@@ -656,8 +658,8 @@ fn relevant_frames(crash: &Value) -> Vec<String> {
             .filter_map(Value::as_str),
     );
     let frames: Vec<_> = if matches!(text_at(crash, "/kind").as_str(), "signal" | "watchdog") {
-        // The crashed thread comes first. Its frames each begin with a number, and end at the next
-        // thread's heading.
+        // The backtrace lists the crashed thread first. Each frame's line begins with a digit, so
+        // the first line without a leading digit ends that thread's frames.
         let thread_frames = lines
             .iter()
             .take_while(|line| line.starts_with(|c: char| c.is_ascii_digit()));
@@ -689,8 +691,8 @@ fn describe_memory(document: &Value, used_pointer: &str, free_pointer: &str) -> 
     ))
 }
 
-/// Reports lost data and removed machines. The cluster recovers from both in seconds, but the cause
-/// of the loss may remain.
+/// Reports lost data and removed machines. The cluster recovers from both in seconds, but they are
+/// still reported because their cause may persist.
 fn loss_findings(documents: &Documents) -> Vec<Finding> {
     let data_losses = timeline_entries(documents, "recovery_begun")
         .take(PAST_EVENTS_MAX)
@@ -721,7 +723,7 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
         });
 
     // A machine can repair some damaged files from a second local copy. The timeline does not
-    // record such repairs, so search the log for them.
+    // record such repairs, so search the log for them. Their lines have the field `kept_as`.
     let is_damage = |line: &&Value| {
         text_at(line, "/target").starts_with("ringfort::node::open")
             && line.pointer("/fields/kept_as").is_some()

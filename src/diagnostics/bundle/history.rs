@@ -28,10 +28,11 @@ use ringfort_store::data_dir;
 /// The timeout for accessing the audit log or the disk. Either may hang, because bundles are
 /// usually created during a fault.
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
-/// The steps that could not be written to the audit log, as a JSON list of [`BundleStep`].
+/// The file with the steps that could not be written to the audit log. It holds a JSON list of
+/// [`BundleStep`].
 const UNAUDITED_STEPS_FILE: &str = "bundles/unaudited.json";
-/// The maximum number of steps in [`UNAUDITED_STEPS_FILE`], and in the displayed history. It covers
-/// more than a year of support cases.
+/// The maximum number of steps in [`UNAUDITED_STEPS_FILE`], and in the displayed history. This is
+/// enough for more than a year of support cases.
 const STEPS_MAX: usize = 100;
 
 /// One entry in the history of bundles: a user created, downloaded or sent a bundle.
@@ -150,8 +151,9 @@ impl Bundles {
             let _guard = this.history_lock.lock();
             let path = this.disk.dir().join(UNAUDITED_STEPS_FILE);
 
-            // Clear the flag first, so that a failed rewrite of the file leaves it false. With a
-            // true flag, the same step would be written to the audit log repeatedly.
+            // Clear the flag first, so that it stays false if rewriting the file fails. The file
+            // then still contains `audited_step`, and a true flag would cause that step to be
+            // written to the audit log again and again.
             this.may_have_unaudited_steps
                 .store(false, Ordering::Relaxed);
             let mut steps = read_steps(&path).map_err(NodeError::io(task_description))?;
@@ -210,8 +212,8 @@ impl Bundles {
     }
 }
 
-/// The last [`STEPS_MAX`] steps, newest first. At most half of that limit is used for reads of
-/// single files, so that they cannot displace the download of a whole bundle.
+/// The last [`STEPS_MAX`] steps, newest first. Steps that read a single file of a bundle may fill
+/// only half of that limit, so that they cannot crowd out the steps about whole bundles.
 fn newest_steps(steps: Vec<BundleStep>) -> Vec<BundleStep> {
     let mut file_read_quota = 0..STEPS_MAX / 2;
     let action_of = |step: &BundleStep| {

@@ -49,8 +49,8 @@ pub fn build_files(
         let document = documents.get(name);
         let bytes = document.map(serde_json::to_vec_pretty).transpose()?;
 
-        // The HTML report shows `gaps`. Do not add unresponsive machines here, because the report
-        // lists them separately.
+        // `gaps` is for the HTML report, and gets only failures and truncations. The report lists
+        // unresponsive machines separately.
         gaps.extend(
             failure
                 .clone()

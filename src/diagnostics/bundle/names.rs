@@ -14,13 +14,14 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::TOKEN_AREAS_MARKER;
 use ringfort_proto::resource::{USERS_LABEL, VISITORS_LABEL};
 
-/// Shorter names are not hidden, because they would also match ordinary words.
+/// Names shorter than this are not hidden within a text, because they would also match ordinary
+/// words.
 const NAME_BYTES_MIN: usize = 2;
 /// The common words of Ringfort's messages. A customer's name that equals one of these words is
 /// hidden only where the context shows that it is a name. Any other name is hidden everywhere.
 const COMMON_WORDS: &str = include_str!("words.txt");
-/// The phrases that precede a name in Ringfort's messages. They locate names in log lines and old
-/// audit records, which do not list names in structured fields.
+/// The phrases that precede a name in Ringfort's messages. Log lines and old audit records have no
+/// structured list of their names, so the names are found by these phrases.
 const NAME_PREFIXES: [&str; 14] = [
     "document `",
     "index `",
@@ -57,8 +58,8 @@ pub struct Pseudonyms {
 }
 
 impl NameRedactor {
-    /// Creates a redactor that hides all names from the cluster's state and from the structured
-    /// fields of `documents`.
+    /// Creates a redactor that replaces names with pseudonyms. It collects the names from the
+    /// cluster's state and from the structured fields of `documents`.
     pub fn with_pseudonyms<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
         let member_names = state.members.values().flat_map(|member| {
             let host = member.url.iter().flat_map(|url| hosts_of_urls(url));
@@ -119,8 +120,9 @@ impl NameRedactor {
             known_names.extend(hosts_of_urls(&entry.description));
         }
 
-        // Error messages contain the host names of the app's external servers. The audit log may
-        // already have dropped the entries with their URLs.
+        // The app (the customer's deployed code) calls external servers, whose host names appear in
+        // error messages. Take those names from the state too, because the audit log may already
+        // have dropped the entries with the servers' URLs.
         known_names.extend(
             state
                 .sections
@@ -161,9 +163,9 @@ impl NameRedactor {
         };
         let text = &pseudonyms.redact_private_spans(text);
 
-        // A token can be limited to certain key prefixes, which an audit text lists after this
-        // marker. Hide everything after the marker, because a prefix may contain any character and
-        // the text may be truncated.
+        // A token can be limited to certain key prefixes. An audit text lists them after
+        // `TOKEN_AREAS_MARKER`. The end of that list cannot be found reliably, because a prefix may
+        // contain any character and the text may be truncated. So hide everything after the marker.
         let Some((before, key_prefixes)) = text.split_once(TOKEN_AREAS_MARKER) else {
             return pseudonyms.redact_names(text);
         };
@@ -201,10 +203,10 @@ impl NameRedactor {
     }
 }
 
-/// Whether a word that equals a customer's name is used as an ordinary word here. The word is one
-/// of [`COMMON_WORDS`], and `before` and `after` are the text around it. Ringfort's messages
-/// contain a name only in quotes, as the author before a colon, as a whole value, or within a path
-/// or a command.
+/// Whether the word between `before` and `after` is an ordinary word, and not a name. The word is
+/// both a customer's name and one of [`COMMON_WORDS`], like a bucket named `backup`. Ringfort's
+/// messages contain a name only in quotes, as a whole value, within a path or a command, or as the
+/// author of an action (`anna: signs in`).
 fn is_ordinary_word(before: &str, after: &str) -> bool {
     if ["ringfort ", "ringfort::", "--", "/v1/"]
         .iter()
@@ -234,7 +236,8 @@ fn hosts_of_urls(text: &str) -> impl Iterator<Item = String> {
 }
 
 /// Collects the resource names in alarms and events, and the bucket names in refused requests. The
-/// cluster's state may lack these names, because the resources need not exist.
+/// cluster's state may lack these names, because an alarm or a request can name a resource that
+/// does not exist.
 fn collect_names(value: &Value, names: &mut Vec<String>) {
     if let Some(fields) = value.as_object() {
         let resources = fields
@@ -368,8 +371,8 @@ impl Pseudonyms {
             redacted.push_str(before);
 
             let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
-            // Skip a match within a longer word, because module paths also contain colons and hex
-            // digits.
+            // Skip a match within a longer word. A module path such as `node::diagnostics` contains
+            // `de::d`, which would parse as an IPv6 address.
             let is_inside_word =
                 redacted.ends_with(is_word_char) || after.starts_with(is_word_char);
             redacted.push_str(&if is_inside_word {

@@ -1,6 +1,6 @@
-//! Renders the HTML report of a diagnostics bundle. The report opens in any browser, without a
-//! network or Ringfort's software. Problems come first, grouped by cause. The only input is the
-//! bundle's redacted JSON documents, so the report cannot reveal more than they do.
+//! Renders the HTML report of a diagnostics bundle. The report opens in any browser, and needs
+//! neither a network nor Ringfort's software. Problems come first, grouped by cause. The only input
+//! is the bundle's redacted JSON documents, so the report cannot reveal more than they do.
 
 mod features;
 
@@ -22,9 +22,9 @@ use ringfort_observe::outcomes::traffic::format_duration;
 const CHART_WIDTH: f64 = 600.0;
 const CHART_HEIGHT: f64 = 60.0;
 
-/// Declares a table: its HTML id, its title, the name of a document, the JSON pointer to an array
-/// in that document, and the columns. Columns have the form `Heading=/pointer`, and are separated
-/// by `|`.
+/// Declares a table as `(HTML id, title, document name, pointer, columns)`. The JSON pointer
+/// selects the document's array of rows. Columns have the form `Heading=/pointer`, and are
+/// separated by `|`.
 type TableSpec = (
     &'static str,
     &'static str,
@@ -393,10 +393,10 @@ fn machine_table(machine: &Value) -> Table {
     Table::new("", &format!("Inside {name}"), &headings, rows)
 }
 
-/// The charts. Each entry has a title, two JSON pointers to the value, and the divisor that
-/// converts the value to the unit in the title. The first pointer applies to a responding machine's
-/// samples. The second applies to the last known samples of a machine that is down. An empty
-/// pointer means that those samples lack the value.
+/// The charts, as `(label, pointer, down_machine_pointer, divisor)`. `pointer` is the JSON pointer
+/// to the value in the samples of a responding machine. `down_machine_pointer` does the same for
+/// the last known samples of a machine that is down. A pointer is empty if the samples lack the
+/// value. `divisor` converts the value to the unit in the label.
 const CHART_SPECS: [(&str, &str, &str, f64); 5] = [
     ("requests a second", "/requests_per_s", "", 1.0),
     ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),
@@ -480,7 +480,8 @@ fn svg_path(points: &[ChartPoint], value_max: f64) -> String {
         let x = CHART_WIDTH * point.at_ms.saturating_sub(first_ms) as f64 / width_ms;
         let command = if is_connected { 'L' } else { 'M' };
         let y = CHART_HEIGHT * (1.0 - point.value / value_max);
-        // Writing to a String cannot fail. `h0` makes an isolated point visible.
+        // Writing to a String cannot fail. `h0` draws a line of length zero, which makes an
+        // isolated point visible.
         let _infallible = write!(path, "{command}{x:.1} {y:.1}h0");
         previous_ms = Some(point.at_ms);
     }

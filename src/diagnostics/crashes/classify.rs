@@ -24,8 +24,8 @@ const SIGABRT: i32 = 6;
 /// The kernel sends this signal to a process that uses too much memory.
 const SIGKILL: i32 = 9;
 
-/// A report uses this phrase to state that the OOM killer did not send the `SIGKILL`. The OOM
-/// killer is the usual sender.
+/// A `SIGKILL` usually comes from the OOM killer. A report includes this phrase if that cause has
+/// been ruled out.
 pub const NO_OOM_KILL: &str = "the kernel killed no process for memory in that time";
 
 /// A shortened report (see [`shorten`]) keeps this many log lines, which take at most 16 KiB.
@@ -48,7 +48,8 @@ pub struct ExitDetails<'a> {
     pub stop_requested: bool,
     /// The limit on the size of the process's files, in bytes.
     pub file_size_limit: Option<u64>,
-    /// The thread limit, if the system refused to start threads while the process ran.
+    /// The limit on the number of threads. Set only if the system refused to start a thread while
+    /// the process ran.
     pub thread_limit: Option<u64>,
     /// The limit on the process's address space, in bytes.
     pub address_space_limit: Option<u64>,
@@ -169,8 +170,9 @@ impl ExitDetails<'_> {
             None => "none of ours: something in it called exit",
         };
 
-        // With a file size limit, the last logged error may be an old one, so do not quote it. The
-        // log is in the crash buffer, which is a file, so the limit also blocked the newest lines.
+        // If a file size limit explains the I/O error, do not quote the last logged error. The
+        // crash buffer is a file too, so the limit may have kept the newest log lines out of it.
+        // The last error in the buffer may therefore be an old one.
         if let Some(limit_note) = file_size::explain_failed_writes(self.file_size_limit)
             && code == i32::from(Exit::Io.code())
         {
@@ -245,7 +247,7 @@ pub fn build_report(
     Some(report)
 }
 
-/// Drops the large parts of a report, so that it fits into the buffer of a pipe.
+/// Drops the large parts of a report, so that the whole report fits into a pipe's buffer.
 pub fn shorten(mut report: Report) -> Report {
     report
         .log

@@ -1,7 +1,7 @@
 //! The crash sender is a short-lived process that runs after the worker process (the server itself)
 //! has died. It reads a crash report from standard input, and sends the report to other nodes. It
-//! reads only the node's identity and the peer list from the data directory, and does not lock the
-//! directory.
+//! does not lock the data directory. The only files that it reads there are the node's identity and
+//! the peer list.
 
 use std::io::Read;
 use std::path::Path;

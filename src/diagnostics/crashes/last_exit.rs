@@ -16,7 +16,7 @@ use ringfort_proto::diagnostics::facts::CrashCause;
 use ringfort_runtime::worker;
 
 /// How long a starting node waits for its supervisor (the parent process) to report how the
-/// previous run ended. This spans a few of the supervisor's polling intervals.
+/// previous run ended. The wait lasts a few of the supervisor's polling intervals.
 const CRASH_REPORT_WAIT: Duration = Duration::from_secs(1);
 
 impl Timeline {

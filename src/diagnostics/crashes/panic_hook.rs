@@ -15,7 +15,8 @@ use ringfort_base::time::WallTime;
 use ringfort_observe::crash;
 use ringfort_runtime::worker;
 
-/// At most this many panics wait to be reported. A larger burst most likely repeats the same panic.
+/// At most this many panics wait to be reported. Further panics in a burst are most likely repeats,
+/// so they get no report.
 const QUEUED_PANICS_MAX: usize = 16;
 
 /// At most this many of Ringfort's own frames are logged with a panic.

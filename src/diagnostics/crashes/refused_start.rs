@@ -1,7 +1,7 @@
 //! Sends peers a crash report when this node refuses to start, for example because its
 //! configuration is invalid. Such a *refusal* happens before the worker process (the server itself)
-//! runs. The report has the error message that the terminal shows. Each reason is reported only
-//! once per interval, because a service manager retries every few seconds.
+//! runs. The report has the error message that the terminal shows. A service manager retries the
+//! start every few seconds, so each reason is reported only once per `REFUSAL_REPORT_INTERVAL`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -89,8 +89,9 @@ fn may_report(data_path: &Path) -> bool {
         && !matches!(data_dir::lock(data_path), Err(DataDirError::InUse { .. }))
 }
 
-/// Stores the report if possible, and returns the report to send. Returns `None` if an identical
-/// report was delivered within [`REFUSAL_REPORT_INTERVAL`], and the node has not run since.
+/// Stores the report if possible, and returns the report to send. A report is a repeat if an
+/// identical one was stored within [`REFUSAL_REPORT_INTERVAL`], and the node has not run since. For
+/// a repeat, returns the earlier report, or `None` if that report was already delivered.
 fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
     let crash_dir = CrashReportDir::in_data_dir(data_path);
 
@@ -126,15 +127,16 @@ fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
         return crash_dir.read(&earlier_report.id).ok().flatten();
     }
 
-    // Store the report only if this process runs as the directory's owner. The owner could not
-    // remove files that root created.
+    // Store the report only if this process runs as the data directory's owner. If it ran as root,
+    // for example, it would create files that the owner cannot remove.
     let is_directory_owner = peer_list_metadata.uid() == rustix::process::geteuid().as_raw();
     if is_directory_owner && store_for_delivery(&crash_dir, &report).is_ok() {
         return Some(report);
     }
 
-    // Without a stored report, this node cannot detect a repeat. Derive the id so that repeats
-    // within one interval have the same id, which lets the peers detect them.
+    // Without a stored report, this node cannot detect a repeat. Replace the random id with one
+    // that is derived from the reason, the last run and the current interval. Repeats then have the
+    // same id, so the peers can detect them.
     let interval_ms = time::millis(REFUSAL_REPORT_INTERVAL);
     let modified_s = peer_list_metadata.mtime().to_le_bytes();
     let modified_subsec_ns = peer_list_metadata.mtime_nsec().to_le_bytes();

@@ -45,7 +45,8 @@ impl CrashReports {
     }
 
     /// Saves each report whose count has changed, and marks it for delivery to peers. A report is
-    /// saved at most once per `interval`, unless its count is final.
+    /// saved at most once per `interval`. The exception is a final count (one that can no longer
+    /// rise), which is saved at once.
     pub(super) async fn save_repeat_counts(&self, interval: Duration) {
         let mut reports_to_save = Vec::new();
         self.tracked_repeats.lock().retain(|id, tracked| {

@@ -4,8 +4,8 @@
 //! snapshot may hold customer data, so this module returns only function names and thread names.
 //! ADR 49 explains the design.
 //!
-//! The app (the customer's deployed code) runs in a child process of the worker. The app's process
-//! does not use the buffer, but sends a [`StackCopy`] to the worker.
+//! The app (the customer's deployed code) runs in a child process of the worker. That child does
+//! not use the stack buffer. It sends its snapshot to the worker as a [`StackCopy`].
 //!
 //! The buffer has one slot per snapshot, with this layout:
 //!
@@ -33,8 +33,8 @@ mod tests;
 mod unwind;
 
 /// The environment variable with the stack buffer's file descriptor. Its name must not start with
-/// `RINGFORT_`. During an upgrade, the new binary's preflight check inherits the environment, and
-/// would report such a variable as an unknown setting.
+/// `RINGFORT_`, the prefix of settings. During an upgrade, the new binary inherits the environment
+/// and checks the configuration. It would report the variable as an unknown setting.
 pub const STACK_BUFFER_FD_ENV: &str = "_RINGFORT_STACKS";
 
 /// The name of the async runtime's threads.
@@ -69,8 +69,8 @@ pub struct Backtrace {
     pub is_external: bool,
 }
 
-/// A snapshot of one thread's registers and stack memory. The thread's process must run this same
-/// binary.
+/// A snapshot of one thread's registers and stack memory. The thread's process must run the same
+/// binary as the process that unwinds the snapshot.
 pub struct StackCopy {
     registers: Registers,
     /// The address of the first byte of `memory`.
@@ -268,9 +268,9 @@ impl Backtrace {
 }
 
 /// Finishes a report and adds `backtrace`, but excludes the backtrace from the fingerprint (the
-/// hash that groups reports by cause). Backtraces vary for one cause: a signal can interrupt a loop
-/// at any instruction, and corrupt memory can fault anywhere. Each variant would get a new
-/// fingerprint and trigger an email.
+/// hash that groups reports by cause). One cause can produce different backtraces: a signal can
+/// interrupt a loop at any instruction, and corrupt memory can fault anywhere. Each backtrace would
+/// get a new fingerprint, and each new fingerprint triggers an email.
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
     let Some(Backtrace {
         thread,
@@ -401,10 +401,10 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     backtrace
 }
 
-/// A sort key that orders the likely cause of a hang first. During a hang, no async task has been
-/// polled for seconds. A runtime thread therefore counts as hung unless it sleeps outside
-/// Ringfort's code. Hung threads that spin or wait for a disk come first, because they probably
-/// block the sleeping ones.
+/// A sort key that puts the likely cause of a hang first. A runtime thread is idle if it sleeps
+/// with no Ringfort function on its stack. Every other runtime thread counts as hung, because no
+/// async task has been polled for seconds. Hung threads come first. Among them, threads that spin
+/// or wait for a disk precede sleeping threads, which they probably block.
 fn hang_rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
     let is_idle = is_asleep
@@ -415,7 +415,7 @@ fn hang_rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     (!is_hung, is_asleep)
 }
 
-/// Numbers frames as the backtrace of a panic does.
+/// Prefixes each frame with its index, as in the backtrace of a panic.
 fn numbered_frames(functions: &[String]) -> Vec<String> {
     functions
         .iter()

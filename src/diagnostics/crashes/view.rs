@@ -88,7 +88,7 @@ impl CrashReports {
         const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
         // Ignore reports dated in the future, which come from a wrong clock. Such a report would
-        // count as the latest until its date has passed.
+        // hide all newer crashes until its date has passed.
         let until_ms = WallTime::now().as_millis() + CLOCK_TOLERANCE_MS;
         let query = CrashQuery {
             since_ms: Some(since_ms),
@@ -97,8 +97,8 @@ impl CrashReports {
         };
 
         let local_reports = self.local_reports_since(since_ms);
-        // Query the other nodes only in a large cluster. In a small cluster, each node has a copy
-        // of every report.
+        // Query the other nodes only in a large cluster. Each report is stored on its own node and
+        // on `CRASH_REPORT_COPIES` peers, so in a small cluster every node has every report.
         let reports = if self.control.node_names().len() > CRASH_REPORT_COPIES + 1 {
             self.cluster
                 .query_all(

@@ -18,7 +18,8 @@ use ringfort_store::identity;
 /// The report's reason quotes at most this many bytes of the last output line.
 const LAST_LINE_BYTES_MAX: usize = 200;
 
-/// Stores a report for the next worker process to deliver, and returns the report's reason.
+/// Stores a crash report, which the next worker process delivers to the peers. Returns the reason
+/// for the crash, as stated in the report.
 pub fn store_report(
     data_dir: &Path,
     release: &str,

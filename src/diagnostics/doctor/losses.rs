@@ -16,7 +16,8 @@ use ringfort_store::data_dir;
 use ringfort_store::gaps::{Gap, GapExtent};
 use ringfort_store::repair::journal::LossInterval;
 
-/// This file in the data directory holds the report until the repair ends.
+/// The name of the file, in the data directory, that holds the repair's report until the repair
+/// ends.
 const UNFINISHED_REPORT_FILE: &str = "repair.json";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -200,8 +201,8 @@ impl PendingRepairReport {
         data_path.join(UNFINISHED_REPORT_FILE).exists()
     }
 
-    /// Adds losses and saves the report durably. Losses that an earlier call recorded are skipped,
-    /// because a repeated step finds the same losses again.
+    /// Adds losses and saves the report durably. Skips losses that are already in the report,
+    /// because a repair that is repeated after an interruption finds the same losses again.
     pub fn record(&mut self, losses: impl IntoIterator<Item = Loss>) -> io::Result<()> {
         let earlier_count = self.report.losses.len();
         for loss in losses {

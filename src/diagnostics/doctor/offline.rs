@@ -40,7 +40,7 @@ pub fn to_offline_error(error: impl std::fmt::Display) -> OfflineError {
     OfflineError::Failed(error.to_string())
 }
 
-/// The progress of an examination.
+/// The progress of an examination (one run of all checks).
 #[derive(Debug)]
 pub enum ExaminationProgress<'a> {
     /// A check has started. The value names the checked part of the data directory.
@@ -51,8 +51,8 @@ pub enum ExaminationProgress<'a> {
     CheckFinished(&'a Check),
 }
 
-/// Receives the progress of an examination. Returning `Break` cancels the examination, which ends
-/// soon after.
+/// Receives the progress of an examination. If it returns `Break`, the examination stops soon
+/// after.
 pub(crate) type ProgressCallback<'a> = dyn FnMut(ExaminationProgress<'_>) -> ControlFlow<()> + 'a;
 
 /// Checks a data directory without changing it.
@@ -260,8 +260,7 @@ impl Examiner<'_, '_> {
     }
 }
 
-/// Locks the data directory. Fails if the directory has no node identity, and does not initialize
-/// it.
+/// Locks the data directory. If the directory has no node identity, fails instead of creating one.
 pub fn lock_data_dir(data_dir: &Path) -> Result<DataDir, OfflineError> {
     if !data_dir.join("identity").exists() {
         return Err(OfflineError::Failed(format!(

@@ -56,10 +56,11 @@ pub async fn accept_loss<T>(
     repair_control_journal(&dir, &identity, &mut pending_report)?;
     let (state, _) = recover::read_state(&dir.subdir("control")).map_err(to_offline_error)?;
 
-    // Do the following before any data is dropped, because the repair may be interrupted. A cluster
-    // member records that it needs a refill. A standalone node invalidates the fencing tokens of
-    // its register buckets, because the latest tokens may be lost. A stopped member cannot
-    // invalidate tokens, because it has no Raft majority. Its refill does so later if necessary.
+    // Prepare for the loss before `repair_store` drops any data, because the repair may be
+    // interrupted. A cluster member records that it needs a refill. A standalone node invalidates
+    // all fencing tokens, because the latest ones may be lost. A member cannot invalidate tokens
+    // here, because it has no Raft majority while it is stopped. If necessary, its refill
+    // invalidates them later.
     let is_member = !state.layout.co_owners_of(identity.node).is_empty();
     let has_lost_data = examination.checks.iter().any(indicates_data_loss);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
@@ -271,9 +272,9 @@ async fn open_raft_group(dir: &DataDir, node: NodeId) -> Result<Group, RaftGroup
     Ok(open_result?.0)
 }
 
-/// Invalidates the fencing tokens of all register buckets. A register assigns each id to one holder
-/// at a time, with an increasing token. A repair may restore an earlier token, and the next token
-/// would then be issued twice.
+/// Invalidates the fencing tokens of all register buckets. A register bucket is a set of locks.
+/// Each new holder of a lock gets a higher token. If the repair drops a lock's latest token, that
+/// token could be issued again.
 async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), RaftGroupError> {
     let group = open_raft_group(dir, node).await?;
     let state = group.state();
@@ -311,8 +312,8 @@ async fn record_in_audit_log(
     let description =
         format!("accepts the loss of damaged data with `ringfort doctor`: {loss_count} findings");
 
-    // Record this as an access event, because the lost entries may include changes of access
-    // rights.
+    // Record the repair as an access change, because the lost audit entries may include changes of
+    // access rights.
     let entry = ringfort_proto::migrate::with_audit(
         &group.state(),
         Command::AccessAuditOnly,

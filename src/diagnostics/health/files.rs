@@ -32,7 +32,7 @@ impl DiskMonitor {
 
         if missing_file.is_some() {
             // A file system that was mounted over the data directory also hides the files. Check
-            // for that first, because it is the better explanation.
+            // the directories first, because a replaced directory is the better explanation.
             self.check_directories();
             // Some keys may now be unreadable here. Mark the store as damaged, so that writes of
             // such keys are sent to another replica.

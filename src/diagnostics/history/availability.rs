@@ -74,8 +74,8 @@ pub struct AvailabilityView {
     pub outage_count: usize,
     /// The outages, newest first.
     pub outages: Vec<OutageView>,
-    /// The machines that did not respond. Their observations are missing. A period that only these
-    /// machines observed counts as downtime.
+    /// The machines that did not respond. Their observations are missing. A period that no
+    /// responding machine observed counts as downtime.
     pub unanswered: Vec<Unanswered>,
 }
 

@@ -41,8 +41,8 @@ const HOUR_SAMPLES_MAX: usize = 720;
 /// loses at most this much of the charts.
 const HISTORY_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 const FINE_SAMPLES_PER_MINUTE: usize = 12;
-/// The shortest history that allows a forecast of disk usage. In a shorter history, the
-/// preallocation of a single journal segment file would look like a trend.
+/// The shortest history that allows a forecast of disk usage. In a shorter history, preallocating
+/// one journal segment file would look like steady growth.
 const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
 /// How much history a disk forecast uses. The last few hours are a better predictor than a whole
 /// day.
@@ -86,7 +86,7 @@ pub struct Sample {
     pub ended_at_ms: u64,
     /// The monotonic time at the end of the sample, in milliseconds. It continues across restarts.
     pub monotonic_ms: u64,
-    /// The duration of the sample. It is 0 for the first sample.
+    /// The duration of the sample. It is 0 if both readings are from the same instant.
     pub span_ms: u64,
     /// One entry for each operation, in the order of [`ringfort_runtime::telemetry::OPERATIONS`].
     pub operations: [OperationSample; OPERATION_COUNT],
@@ -196,14 +196,14 @@ pub struct SampleBuffers {
     hour_samples: VecDeque<Sample>,
     /// Added to the monotonic time of each new sample, so that this time continues across restarts.
     monotonic_offset_ms: u64,
-    /// Counters of the last minute, oldest first.
+    /// The counter readings of the last minute, oldest first.
     recent_counters: VecDeque<Counters>,
     /// The counters at the beginning of the next one-minute sample.
     minute_start: Option<Counters>,
 }
 
 impl Default for SampleBuffers {
-    /// Allocates all the memory that the series will ever use.
+    /// Allocates each buffer at its full capacity, so that it never grows.
     fn default() -> Self {
         Self {
             fine_samples: VecDeque::with_capacity(FINE_SAMPLES_MAX),
@@ -341,7 +341,7 @@ pub enum DiskForecast {
         /// Seconds of history used.
         history_s: u64,
     },
-    /// Free space will be down to the reserve in `seconds`.
+    /// Free space will be down to the reserve in `remaining_s` seconds.
     ReachesReserve {
         remaining_s: u64,
         bytes_per_day: u64,
@@ -450,7 +450,7 @@ impl Range {
         Self::Month,
     ];
 
-    /// The name in URLs.
+    /// The range's name in URLs.
     pub fn name(self) -> &'static str {
         match self {
             Self::FifteenMinutes => "15m",

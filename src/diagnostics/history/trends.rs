@@ -38,8 +38,8 @@ use ringfort_runtime::worker::{Wake, Worker};
 /// The number of steps between two saves. A crash may lose these five minutes.
 const SAVE_EVERY_STEPS: u64 = 30;
 
-/// The length of one collection period for the "extremes", in steps (half an hour). The extremes
-/// are the lists of the slowest requests and the busiest keys.
+/// How often the lists of the slowest requests and the busiest keys (`extremes`) start a new
+/// period, in steps (half an hour). The lists cover the current and the previous period.
 const EXTREMES_PERIOD_STEPS: u64 = 180;
 
 /// The timeout for fetching a peer's history, which may be several megabytes in size.
@@ -76,8 +76,8 @@ impl StorableHistory for History {
     }
 }
 
-/// Opens a history file, and advances the history to the present. Without the advance, the last
-/// stored minute would appear as the current minute until the first step is added.
+/// Opens a history file. If it has data, records an empty step for the current time, so that the
+/// data from before the restart does not look current.
 fn open_history(runtime: &Runtime, name: &'static str) -> Arc<HistoryFile<History>> {
     let file = HistoryFile::<History>::open(runtime.disk.dir(), name);
     let mut history = file.lock();
@@ -111,8 +111,8 @@ impl Trends {
     }
 
     /// Returns one part of this machine's history. The counts and the durations are each split into
-    /// [`HISTORY_PARTS`] parts, so that a part fits into a network frame. The parts of the counts
-    /// have the lower numbers, and those of the durations follow.
+    /// [`HISTORY_PARTS`] parts, so that a part fits into a network frame. A `part_number` below
+    /// `HISTORY_PARTS` selects counts, and any other selects durations.
     pub fn history_part(&self, part_number: u8) -> History {
         match part_number.checked_sub(HISTORY_PARTS) {
             Some(part_number) => self.durations.lock().part(part_number),
@@ -120,8 +120,8 @@ impl Trends {
         }
     }
 
-    /// Fetches the given parts of the history from all machines. Also returns the machines that did
-    /// not respond, without duplicates.
+    /// Fetches the given parts of the history from all machines. Also lists each machine that did
+    /// not respond, once.
     async fn gather_histories(
         &self,
         parts: std::ops::Range<u8>,
@@ -211,7 +211,7 @@ impl Trends {
 #[derive(Default)]
 pub struct StepState {
     step_count: u64,
-    /// The offset of the task's first timer tick from the start of its step.
+    /// How far into a ten-second step the first timer tick occurred.
     phase_ms: Option<u64>,
 }
 
@@ -223,8 +223,8 @@ impl Worker<StepState> for Trends {
     async fn work(self: &Arc<Self>, state: &mut StepState) -> Wake {
         const STEP_MS: u64 = STEP_S * 1000;
 
-        // Round to the nearest step, measured from the first tick. Without rounding, timer jitter
-        // near a step boundary could assign two ticks to the same step.
+        // Subtract the first tick's offset, and round to the nearest step. With plain division,
+        // timer jitter near a step boundary could assign two ticks to the same step.
         let now_ms = MonotonicTime::now().as_millis();
         let step =
             (now_ms - *state.phase_ms.get_or_insert(now_ms % STEP_MS) + STEP_MS / 2) / STEP_MS;

@@ -96,7 +96,8 @@ pub struct LookView {
     pub figures: BTreeMap<String, f64>,
 }
 
-/// The black box copies of a node, or the last minutes reconstructed from them.
+/// For a responsive node, where its black box copies are stored. For an unresponsive node, its last
+/// minutes.
 #[derive(Debug, Clone, Default)]
 pub struct BlackBoxRecords {
     /// Which nodes store a copy of the node's black box, and whose black boxes the node stores.
@@ -195,7 +196,7 @@ impl LastMinutes {
 
     /// Returns the internal state of the member with this name or id. If the member does not
     /// respond, returns its last minutes. Fails with [`NodeError::PeerUnavailable`] if no other
-    /// node has data about them.
+    /// node has data about that member.
     pub async fn internal_state(&self, name_or_id: &str) -> Result<InsideView, NodeError> {
         let node = self.control.find_node(name_or_id)?;
         let why = match self.introspection.report_of(node).await {

@@ -51,7 +51,7 @@ pub enum Connect {
     /// No machine on the network has the peer's address.
     Unreachable,
     Timeout,
-    /// Any other failure, including those that a later release adds.
+    /// Any other failure, including kinds that only a later release knows.
     #[serde(other)]
     Other,
 }

@@ -35,8 +35,8 @@ const SECRET_FIELDS: [&str; 14] = [
     "value",
 ];
 
-/// This field holds the setup code, which the operator needs to create the first user. It is
-/// therefore shown on standard error, and redacted only in the log file.
+/// The field with this name holds the setup code, which the operator needs to create the first
+/// user. It is therefore shown on standard error, and redacted only in the log file.
 const SETUP_CODE_FIELD: &str = "code";
 
 const REDACTED: &str = "(not written)";

@@ -1,6 +1,6 @@
-//! Writes log lines to standard error without blocking, because an unread pipe must not stop the
-//! node. If the pipe is full, lines are dropped and counted. They are still written to the log
-//! file.
+//! Writes log lines to standard error without blocking, because a pipe that nobody reads must not
+//! stop the node. If the pipe is full, lines are dropped from standard error and counted. They are
+//! still written to the log file.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};

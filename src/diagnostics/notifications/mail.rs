@@ -1,5 +1,5 @@
-//! Sends mail through the customer's SMTP relay. It mails alarms, and it mails support bundles
-//! (archives of diagnostic data) to the vendor if no other outgoing traffic is allowed. Mails are
+//! Sends alarm mails through the customer's SMTP relay. A site that allows no other outgoing
+//! traffic can also mail support bundles (archives of diagnostic data) to the vendor. Mails are
 //! queued on disk until the relay accepts them. One live machine is chosen to mail the alarms of
 //! the whole cluster.
 
@@ -75,8 +75,8 @@ impl From<SendError> for NodeError {
 /// One mail carries at most this many bytes of a file. Even after base64 encoding, the mail stays
 /// below the 10 MB that most relays accept.
 const MAIL_PART_BYTES_MAX: usize = 7 * 1000 * 1000;
-/// The minimum part size when a bundle is split over several mails. It applies even if the relay
-/// announces a lower limit. Even the largest bundle thus has fewer than 1,000 parts.
+/// The minimum part size when a bundle is split over several mails. It keeps the largest bundle
+/// below 1,000 parts, and applies even if the relay announces a lower limit.
 const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
 /// When a machine takes over the mailing of alarms, it mails the alarms that began at most this
 /// long ago. Its predecessor may have missed them.
@@ -97,8 +97,8 @@ pub struct MailState {
     digests: Digests,
     ledger: MailLedger,
     next_crash_scan_at: Instant,
-    /// The number of the current week, from [`week_of`]. The weekly mail is due when this number
-    /// advances.
+    /// The number of the current week, from [`week_of`]. The weekly status mail is due when this
+    /// number advances.
     week: u64,
 }
 
@@ -114,8 +114,8 @@ pub struct Mailer {
     pub(crate) alarms: Arc<Alarms>,
     pub(crate) bundles: Arc<Bundles>,
     app_alarms: Arc<dyn AppAlarms>,
-    /// For each queued bundle mail, maps its file to the sending caller and the bundle's id. If the
-    /// relay rejects the mail, these are needed to record the failure in the audit log.
+    /// Maps the file of each queued bundle mail to the caller that sent it and the bundle's id. If
+    /// the relay rejects the mail, these are needed to record the failure in the audit log.
     bundle_mails: Mutex<BTreeMap<PathBuf, (Caller, String)>>,
 }
 
@@ -274,8 +274,8 @@ impl Mailer {
             .retain(|_, (_, bundle_id)| self.bundles.get(bundle_id).is_ok());
     }
 
-    /// Queues the digest mails. A digest lists the hosted app's objects (its stateful instances)
-    /// that have raised an app-defined alarm.
+    /// Queues the digest mails. The hosted app can define alarms, which its stateful objects raise.
+    /// A digest lists the objects that have raised one alarm.
     async fn queue_digests(
         &self,
         options: &MailOptions,
@@ -366,8 +366,8 @@ impl Mailer {
             return Ok(());
         }
 
-        // Skip the alarm that this machine cannot send mail. A mail about it would arrive only
-        // after the failure is over.
+        // Skip this machine's own `MailFailing` alarm. A mail about it would arrive only after mail
+        // works again.
         let local_mail_failure = AlarmKey {
             code: Code::MailFailing,
             subject: Subject::Node(self.cluster.identity.node),

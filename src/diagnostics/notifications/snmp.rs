@@ -37,7 +37,8 @@ const ALARM_TRAP_OID: [u32; 12] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 0, 
 /// The standard variable `snmpTrapOID.0`, whose value identifies a notification.
 const SNMP_TRAP_OID_VARIABLE: [u32; 11] = [1, 3, 6, 1, 6, 3, 1, 1, 4, 1, 0];
 const HEADER_BYTES: usize = 20;
-/// The size limit of a message's payload. It is ample, because an SNMP request has only a few OIDs.
+/// The size limit of an AgentX message's payload. It is ample, because an SNMP request has only a
+/// few OIDs.
 const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 /// The maximum length of a DisplayString.
 const DISPLAY_STRING_BYTES_MAX: usize = 255;
@@ -137,8 +138,9 @@ fn resolve_bulk(tree: &ObjectTree, bulk: &GetBulk) -> Vec<VarBind> {
     results
 }
 
-/// The reason why `snmpd` is unreachable, if it is. This type is separate from [`SnmpAgent`] to
-/// avoid a dependency cycle: the agent reads [`Alarms`], and [`Alarms`] reads this failure.
+/// Why `snmpd` is unreachable, or `None` if there is no failure. This type is separate from
+/// [`SnmpAgent`] to avoid a dependency cycle: the agent reads [`Alarms`], and [`Alarms`] reads this
+/// failure.
 #[derive(Default)]
 pub struct SnmpFailure(Mutex<Option<String>>);
 

@@ -41,8 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(4);
 /// The maximum number of audit entries sent in one connection.
 const BATCH_ENTRIES_MAX: usize = 5000;
-/// The batch limit after a failure. It is lower than [`BATCH_ENTRIES_MAX`], so that even a slow
-/// server can finish a batch.
+/// The maximum number of audit entries in one connection after a failure. It is lower than
+/// [`BATCH_ENTRIES_MAX`], so that even a slow server can finish a batch.
 const RETRY_BATCH_ENTRIES_MAX: usize = 500;
 /// After a failure, entries that were confirmed at most this long ago are sent again. A server that
 /// crashes may lose the messages that it has recently read.
@@ -52,9 +52,9 @@ const RESEND_WINDOW: Duration = Duration::from_secs(60);
 const PENDING_ALARMS_MAX: usize = 1000;
 /// The file that stores the [`Cursor`]. Without this file, the whole audit log is sent.
 ///
-/// The first line is `URL SEQ HASH`: the server, and the last entry of the main chain that it has
-/// read. If the setting `syslog_resend_from` has already been applied, its value follows on that
-/// line. The second line is `SEQ HASH` for the `sessions` chain.
+/// The first line is `URL SEQ HASH`: the server's URL, and the last entry of the main chain that
+/// the server has read. If the setting `syslog_resend_from` has already been applied, its value
+/// follows on that line. The second line is `SEQ HASH` for the `sessions` chain.
 const CURSOR_FILE: &str = "identity/syslog";
 
 /// The last sent entry of the chains `all` and `sessions`. A third chain records access changes. It
@@ -195,7 +195,7 @@ impl Syslog {
         )
     }
 
-    /// Sends batches to `server` until the syslog settings change. It then sends one last batch, so
+    /// Sends batches to `server` until the syslog settings change. Then sends one last batch, so
     /// that the old server receives the audit entry about the change.
     async fn send_until_replaced(&self, server: &SyslogServer) {
         self.control.catch_up_if_possible().await;
@@ -307,7 +307,8 @@ impl Syslog {
                 .await
                 .map_err(to_send_error)?;
 
-            // Skip the slow confirmation, so that it does not delay the switch to the new server.
+            // The settings have changed. Close without waiting for the slow confirmation, so that
+            // the switch to the new server is not delayed.
             if *is_last_batch {
                 return connection
                     .close()
@@ -481,8 +482,8 @@ impl Subsystem for Syslog {
 }
 
 /// The background task that sends messages while a server is configured. It is separate from
-/// [`Syslog`] to avoid a dependency cycle: this task reads [`Alarms`], which reads the findings of
-/// [`Syslog`].
+/// [`Syslog`] to avoid a dependency cycle: this task reads [`Alarms`], and `Alarms` reads the
+/// delivery failure from [`Syslog`].
 pub struct SyslogSender(pub Arc<Syslog>, pub Arc<Alarms>);
 
 impl Worker for SyslogSender {

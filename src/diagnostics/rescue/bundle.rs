@@ -46,8 +46,8 @@ impl Rescue {
                 ..LogQuery::default()
             })
             .await;
-        // If the log is unreadable, build the bundle anyway, because its other parts may explain
-        // why the disk does not respond.
+        // If the log is unreadable, build the bundle anyway. Its other parts may explain the disk's
+        // problem.
         let log = log
             .map(|page| json!({ "lines": page.lines, "more": page.next_cursor.is_some() }))
             .map_err(CollectError::from);

@@ -1,6 +1,6 @@
 //! Measures each piece of the replicated Raft [`State`] in serialized form. A piece is a category
 //! that operators see, such as "users" or "buckets". The state consists of fixed fields and of
-//! optional [`Sections`]. A section is stored only if it is used.
+//! optional [`Sections`]. A section that has its default value is not stored.
 
 use std::collections::BTreeMap;
 
@@ -122,8 +122,8 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
         (name, PieceSize { entries, bytes })
     }));
 
-    // All remaining bytes count as settings. They include the tags and lengths that frame the
-    // sections.
+    // All remaining bytes count towards the piece "settings". These bytes include the tags and
+    // lengths that frame the sections.
     let bytes = encoded_size(state).saturating_sub(pieces.values().map(|size| size.bytes).sum());
     let entries = ALWAYS_STORED_SETTINGS + sections.settings.len() as u64;
     pieces.insert("settings", PieceSize { entries, bytes });

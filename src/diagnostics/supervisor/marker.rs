@@ -1,7 +1,7 @@
 //! The run marker is a file that exists while a node runs. The supervisor (the parent process)
-//! writes it for each worker (the server process). It removes the marker after a clean stop, or
-//! after it has reported a crash. A marker that is left over at startup shows that both processes
-//! died together, as in a power loss.
+//! writes it for each worker (the server process). The supervisor removes the marker after a clean
+//! stop, or after reporting a crash. A marker that is left over at startup shows that both
+//! processes died together, as in a power loss.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,8 @@ const MARKER_FILE: &str = "blackbox/running.json";
 /// The content of the marker.
 #[derive(Debug, Serialize, Deserialize)]
 struct MarkerContent {
-    /// The kernel's boot id, which shows whether the machine has rebooted since.
+    /// The kernel's boot id, which shows whether the machine has rebooted since the marker was
+    /// written.
     #[serde(rename = "boot")]
     boot_id: String,
     #[serde(rename = "supervisor")]
@@ -118,8 +119,8 @@ impl RunMarker {
 
     /// Removes the marker. Call it after a clean stop, or once the crash is reported.
     pub fn remove(&mut self) {
-        // Remove the marker only if this supervisor has written it, because another process may
-        // hold the data directory.
+        // Remove the marker only if this supervisor has written it. Any other marker may belong to
+        // a running node that has locked the data directory.
         if self.worker_pid.is_some() {
             let _remove_result = std::fs::remove_file(&self.path);
         }
@@ -178,8 +179,8 @@ fn report_unobserved_exit(
     let mut report = classify::build_report(node, Kind::Power, reason, &CrashContext::default())?;
     report.name = name;
     report.since_ms = time::parse_rfc3339(run_started_at);
-    // Date the crash at the last activity, but never in the future: the previous run's clock may
-    // have been ahead.
+    // Use the time of the last activity as the time of the crash. Cap it at the current time,
+    // because the previous run's clock may have been ahead.
     report.at_ms = last_active_ms
         .max(report.since_ms)
         .map_or(report.at_ms, |last_ms| last_ms.min(report.at_ms));

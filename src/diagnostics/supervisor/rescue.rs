@@ -1,7 +1,8 @@
 //! Supervises the rescue console. If the worker (the server process) fails at every start, the
-//! console runs in its place and shows operators what went wrong. The console is stopped to retry
-//! the worker: after a timeout, at an operator's request, or on SIGHUP. A failed console is
-//! restarted with the same backoff as a worker. Console failures do not prevent the worker's retry.
+//! console runs in its place and shows operators what went wrong. After a timeout, at an operator's
+//! request or on SIGHUP, the supervisor stops the console and retries the worker. A failed console
+//! is restarted with the same backoff as a worker. Console failures do not prevent the worker's
+//! retry.
 
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
@@ -122,7 +123,7 @@ impl Supervisor<'_> {
                     self.reap_crash_senders();
 
                     // A worker cannot start while the data directory is locked. Another process may
-                    // lock it to examine or repair it.
+                    // have locked the directory to examine or repair the data.
                     if time::mono() >= retry_at && !self.is_data_dir_locked() {
                         tracing::info!("a worker is tried again");
                         terminate(child).await;

@@ -67,7 +67,7 @@ pub(super) struct WatchedWorker {
     crash_buffer: Option<CrashBuffer>,
     /// The shared memory into which the worker's threads write snapshots of their stacks.
     stack_buffer: Option<StackBuffer>,
-    /// The threads of a hung worker that were sent a request for a stack snapshot at the last tick.
+    /// The threads that were asked for a stack snapshot at the last tick, because the worker hung.
     snapshot_threads: Option<io::Result<Vec<Thread>>>,
     /// The stacks of the worker while it hung.
     hang_backtrace: Option<Backtrace>,
@@ -77,7 +77,8 @@ pub(super) struct WatchedWorker {
     /// When the worker was sent SIGABRT because it hung.
     aborted_at: Option<Instant>,
     pid: u32,
-    /// The worker's cgroup, and a baseline: its OOM kill count when the supervisor first saw it.
+    /// The worker's cgroup and a baseline, which is the cgroup's OOM kill count when the supervisor
+    /// first saw the cgroup.
     cgroup: Option<(MemoryCgroup, u64)>,
     /// The value of [`procfs::oom_kill_count`] at the worker's start.
     oom_kills_at_start: Option<u64>,
@@ -129,8 +130,8 @@ impl WatchedWorker {
         }
     }
 
-    /// Starts the worker by calling `spawn`. Its argument holds the environment variables that pass
-    /// the crash buffer and the stack buffer to the worker.
+    /// Starts the worker by calling `spawn`. The argument of `spawn` holds the environment
+    /// variables that pass the crash buffer and the stack buffer to the worker.
     pub(super) fn start<T>(
         &mut self,
         spawn: impl FnOnce(Vec<(&'static str, String)>) -> io::Result<T>,
@@ -238,17 +239,17 @@ impl WatchedWorker {
             return None;
         }
 
-        // Record now what each thread waits for. That explains a deadlock, and cannot be read after
-        // the process has exited.
+        // Record what each thread waits for, to help diagnose a deadlock. This information is gone
+        // once the process has exited.
         self.thread_states = procfs::describe_threads(pid);
         // The threads have until the next tick to write their snapshots.
         self.snapshot_threads = Some(stacks::request_snapshots(pid));
         None
     }
 
-    /// Returns the report about a hung worker, but only once. The caller sends it to peers
-    /// immediately, because a worker that is blocked in disk I/O might not exit for a long time.
-    /// This function does no disk I/O.
+    /// Returns the report about a hung worker. Later calls return `None`. The caller sends the
+    /// report to peers immediately, because a worker that is blocked in disk I/O might not exit for
+    /// a long time. This function does no disk I/O.
     pub(super) fn hang_report(&mut self) -> Option<Report> {
         if self.aborted_at.is_none() || self.hang_report.is_some() {
             return None;
@@ -294,7 +295,8 @@ impl WatchedWorker {
         }
     }
 
-    /// Returns the thread limit, if the system has refused a thread since the worker's start.
+    /// Returns the thread limit, if the system has refused to create a thread since the worker's
+    /// start.
     fn exceeded_thread_limit(&self) -> Option<u64> {
         let refusals_at_start = self.refused_threads_at_start?;
         let thread_limit = cgroup::thread_limit()?;
@@ -359,7 +361,8 @@ impl WatchedWorker {
 
         let kernel_lines = procfs::oom_kill_log_lines(self.pid);
         let current_cgroup = MemoryCgroup::of_this_process();
-        // There is no baseline for a cgroup that the process has only just entered.
+        // If the process has just moved to another cgroup, the baseline belongs to the old cgroup.
+        // Use 0 in that case.
         let oom_kills_before = self
             .cgroup
             .as_ref()

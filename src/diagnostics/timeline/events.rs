@@ -1,6 +1,6 @@
-//! Serves the API's event stream from the timeline (the cluster's history of events). Only the
-//! latest events are served, which are held in memory. A restart discards them, and subscribers are
-//! then notified of the gap. [`crate::event_watcher`] produces the events.
+//! Serves the API's event stream from the timeline (the cluster's history of events). The stream
+//! has only the latest events, which are held in memory. A restart discards them, and subscribers
+//! are then notified of the gap. [`crate::event_watcher`] produces the events.
 
 use std::fmt;
 
@@ -14,8 +14,8 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::event::{Event, Kind, NumberedEvent};
 use ringfort_proto::access::audit::record::AuditAction;
 
-/// Identifies an event. The text form is `NODE.INCARNATION.SEQ`. The incarnation counts the node's
-/// starts, and `seq` counts the events since the last start.
+/// Identifies an event. The text form is `NODE.INCARNATION.SEQ`. The incarnation number increases
+/// with each start of the node, and `seq` counts the events since the last start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
     pub node: NodeId,
@@ -105,7 +105,7 @@ impl Timeline {
 
     /// Returns the events in memory that follow `last_seen_id`, or all of them if it is `None`.
     pub fn events_after(&self, last_seen_id: Option<EventId>) -> EventBatch {
-        // All ids since this node started differ from this id only in `seq`.
+        // Every event since this node's start has the same node and incarnation as `base_id`.
         let base_id = EventId {
             node: self.cluster.identity.node,
             incarnation: self.incarnation(),
@@ -134,7 +134,7 @@ impl Timeline {
         }
     }
 
-    /// Returns the incarnation number, which counts this node's starts.
+    /// Returns the incarnation number, which increases with each start of this node.
     pub(super) fn incarnation(&self) -> u64 {
         self.cluster
             .ring_state

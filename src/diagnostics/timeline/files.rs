@@ -1,7 +1,7 @@
 //! Records the replacement or deletion of a stored file in the timeline (the cluster's history of
 //! events), because such a change may explain a later problem. A change is recorded if a person
-//! made it, or if a fleet of devices may read the file's bucket. Changes by devices are never
-//! recorded.
+//! made it, or if a fleet (a named group of client devices) may read the file's bucket. Changes
+//! made by those devices are never recorded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -121,8 +121,8 @@ impl FileChangeRecorder {
         self.timeline.record_events(vec![Event {
             facts: action.on_resource(ResourceKind::Bucket, bucket).into(),
             requested_by: Some(caller.name.to_string()),
-            // The timeline merges entries with the same kind, subject and `change_id`. Using the
-            // time as the id keeps separate changes apart.
+            // The timeline merges entries with the same kind, subject and `change_id`. Use the time
+            // as `change_id`, so that separate changes are not merged.
             change_id: WallTime::now().as_millis(),
             ..Event::of_cluster(Kind::DataChanged, format!("{}: {text}", caller.name))
         }]);

@@ -14,18 +14,20 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
 pub const SETTING_EFFECT_DELAY_MS: u64 = 3_600_000;
-/// How long a change with immediate effect may precede a problem whose start is not known exactly.
+/// The maximum time from a change with immediate effect to a linked problem. Applies if the
+/// problem's start is known only roughly.
 const INEXACT_ONSET_WINDOW_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in the sampled request counts.
 const PROPAGATION_MS: u64 = 5_000;
-/// How long a change may precede the problem and still be listed without a link to it.
+/// A change that is not linked to the problem is listed only if it was made at most this long
+/// before the problem began.
 const UNLINKED_CHANGE_WINDOW_MS: u64 = 30_000;
 const SUSPECTS_SHOWN_MAX: usize = 3;
 
 /// The descriptions of the changes that may have caused a problem.
 #[derive(Debug, Default)]
 pub struct Suspects {
-    /// Changes to a resource that the problem is about, newest first.
+    /// The changes that are linked to the problem, newest first.
     pub linked_changes: Vec<String>,
     /// The resources altered by `linked_changes`.
     pub changed_resources: BTreeSet<Resource>,
@@ -93,8 +95,8 @@ impl Suspects {
             let lead_time_max_ms = match onset {
                 // A changed TTL has no visible effect until values expire.
                 _ if facts.action == Some(AuditAction::ChangeTtl) => SETTING_EFFECT_DELAY_MS,
-                // A paused task stops rewriting its values, but they stay readable until their TTL
-                // expires.
+                // Pausing a scheduled task also has a delayed effect. The task stops refreshing its
+                // values, but they stay readable until their TTL expires.
                 _ if is_unresumed_task_pause(history, at, facts) => SETTING_EFFECT_DELAY_MS,
                 Onset::AlarmTimeOnly if effects.impact == Impact::Delayed => {
                     SETTING_EFFECT_DELAY_MS
@@ -140,8 +142,8 @@ impl Suspects {
     }
 }
 
-/// Whether the change described by `changed_at` and `facts` pauses tasks (and nothing else) that
-/// have not been resumed since.
+/// Whether a change paused only tasks, and no later change has resumed them. `changed_at` and
+/// `facts` describe the change.
 fn is_unresumed_task_pause(
     history: &[SuspectChange],
     changed_at: &str,

@@ -34,8 +34,8 @@ impl Cache {
     }
 
     /// Returns the marker bucket to use for the results in `bucket`, or `None` if there is none.
-    /// Markers need a majority of replicas. So they are not used for a bucket that is meant to work
-    /// without a majority, namely one whose read and write quorums do not overlap (`r + w ≤ n`).
+    /// Reading or writing a marker needs a majority of replicas. A bucket with `r + w ≤ n` is meant
+    /// to work without a majority, so it uses no markers.
     fn marker_bucket(&self, bucket: &str) -> Option<Bucket> {
         let state = self.control.state();
         let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;

@@ -16,8 +16,8 @@ use ringfort_proto::cache::{ComputationId, LeaseAction};
 use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::error::NodeError;
 
-/// How long an owner may hold a [`LeaseAction::Await`] request before it responds. The caller then
-/// checks whether the lease has expired, or the result's input keys have changed.
+/// How long the managing owner may hold a [`LeaseAction::Await`] request before it responds. The
+/// caller then checks whether the lease has expired, or the result's input keys have changed.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The callers on this node that wait for one computation.
@@ -121,8 +121,9 @@ impl Cache {
             .await;
     }
 
-    /// Waits until the computed result is stored, or until this caller gets the ticket (the
-    /// permission to compute and store the result). Returns [`Lookup::Computing`] on timeout.
+    /// Waits until the result is stored, or until this caller acquires the lease. With the lease,
+    /// the caller gets a *ticket*: a signed token that lets it store the result. Returns
+    /// [`Lookup::Computing`] on timeout.
     pub async fn wait_for_result(
         &self,
         query: &CacheQuery,
@@ -157,8 +158,8 @@ impl Cache {
         }
     }
 
-    /// Polls the lease's owner on behalf of the whole queue. Wakes the other callers when the
-    /// computation has finished or is outdated.
+    /// Polls the node that manages the lease, on behalf of the whole queue. Wakes the other callers
+    /// when the computation has finished or is outdated.
     async fn wait_at_front(
         &self,
         query: &CacheQuery,
@@ -183,7 +184,7 @@ impl Cache {
                 {
                     continue;
                 }
-                // This caller got the ticket, so the others keep waiting.
+                // This caller has acquired the lease, so the others keep waiting.
                 Lookup::Miss(Some(_)) => {}
                 Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(None) => {
                     queued_caller.queue.finished.notify_waiters()

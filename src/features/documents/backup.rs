@@ -34,7 +34,7 @@ pub struct SavedVersion {
     pub is_cancelled: bool,
     /// The content type and the body in base64, or `None` if the version removes the document.
     pub content: Option<(String, String)>,
-    /// Set if the body has been lost. It holds the body's metadata, and `content` is `None`.
+    /// The body's metadata, set only if the body itself has been lost. `content` is then `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "lost")]
     pub lost_content: Option<Content>,
@@ -135,8 +135,8 @@ impl DocumentService {
             self.control.raft.propose(command).await?;
         }
 
-        // Archive old bodies after each version, so that the Raft-replicated state never holds all
-        // the bodies at once.
+        // After each version, move old bodies out of the Raft-replicated state, so that the state
+        // never holds all the bodies at once.
         self.archive_old_bodies().await?;
         Ok(true)
     }

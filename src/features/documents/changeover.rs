@@ -1,7 +1,10 @@
 //! The background work for documents (versioned configuration). When a new version takes effect,
-//! each node saves the version's start time to disk, as its served watermark. The Raft leader also
-//! seals the history up to that time, which makes it final. The leader then archives old bodies, by
-//! moving them out of the Raft-replicated control state.
+//! each node saves that version's start time to disk. This time is the *served watermark*, and it
+//! stops the node from serving an older version after a restart with a wrong clock.
+//!
+//! The Raft leader *seals* the version history up to the start time, which makes that history
+//! final. It then *archives* the bodies (contents) of old versions: it moves them from the
+//! Raft-replicated control state to an internal bucket.
 //!
 //! No timer runs while there is nothing to seal or archive.
 

@@ -76,7 +76,7 @@ pub fn from_request_body(
 }
 
 /// Converts text to plain UTF-8. Editors on Windows add a byte order mark or write UTF-16, and the
-/// JSON parsers of devices accept neither.
+/// JSON parsers on client devices accept neither.
 fn decode_to_utf8(request_body: &[u8]) -> Result<Vec<u8>, NodeError> {
     let mut text = Vec::new();
     let read_result =

@@ -1,5 +1,5 @@
-//! Loads and caches the routing table. This document maps the paths that devices request to their
-//! targets.
+//! Loads and caches the routing table. The routing table is a configuration document. It maps each
+//! request path to a target, such as a bucket or another server.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ impl DocumentService {
         Table::parse(&self.body(content).await?.0).map_err(corrupt_error)
     }
 
-    /// Returns the names of the nonexistent buckets that the table's rules refer to.
+    /// Returns the names of the buckets that appear in the table's rules but do not exist.
     pub fn missing_buckets(&self, table: &Table) -> std::collections::BTreeSet<String> {
         let view = self.control.view();
         table

@@ -20,7 +20,8 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
-/// The maximum number of route groups that a support bundle lists for the routing table.
+/// A support bundle groups the routing table's rules by first path segment and target. It lists at
+/// most this many groups.
 const BUNDLE_ROUTES_MAX: usize = 100;
 
 /// After this time the diff algorithm stops optimizing. The diff is then still correct, but may not
@@ -135,7 +136,8 @@ impl DocumentService {
 
     /// Returns the time for selecting the version to show as current. A call of `now_ms` can
     /// permanently switch this node to a newer version, so it needs a trustworthy clock. Until this
-    /// node knows the cluster's time, the end of the sealed (final) history is used instead.
+    /// node knows the cluster's time, this function returns `sealed_until_ms`, the time up to which
+    /// the version history is final.
     fn display_time_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
         if self.cluster.has_waited_for_clocks() {
             self.now_ms(documents)

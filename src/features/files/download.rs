@@ -27,8 +27,8 @@ use ringfort_runtime::worker;
 /// The most chunks per disk read. Reads are batched because a thread switch costs as much as
 /// reading a chunk.
 const BATCH_CHUNKS_MAX: usize = 16;
-/// The maximum number of downloads that read ahead. Each holds two batches in memory, which adds up
-/// to 16 MiB. All other downloads read one chunk at a time.
+/// The maximum number of downloads that read ahead. Each holds two batches in memory, so together
+/// they hold up to 16 MiB. All other downloads read one chunk at a time.
 const READ_AHEAD_DOWNLOADS_MAX: usize = 8;
 /// A client counts as fast if it consumes a batch within this time. A slower client loses its
 /// read-ahead permit.
@@ -36,7 +36,7 @@ const FAST_CLIENT_THRESHOLD: Duration = Duration::from_millis(100);
 /// The most threads that read chunks from the disk concurrently.
 const DISK_READS_MAX: usize = 4;
 /// The maximum number of concurrent chunk reads from other nodes. These reads share a connection
-/// with ordinary reads.
+/// with key-value reads.
 const REMOTE_READS_MAX: usize = 16;
 
 /// Concurrency limits that all downloads of a node share.
@@ -160,8 +160,8 @@ impl Download {
             if self.read_ahead_permit.is_some() {
                 self.read_ahead_task =
                     Some(worker::spawn("file-read", self.read_local(next_batch_len)?));
-                // Yield, so that the spawned read starts now. On this thread it would otherwise
-                // start only after all buffered chunks are sent.
+                // Yield, so that the spawned read starts now. Without the yield, this task would
+                // keep the thread until all buffered chunks are sent.
                 tokio::task::yield_now().await;
             }
         }

@@ -86,8 +86,8 @@ impl Files {
                 .any(|bucket| bucket.rows_bucket_id == *bucket_id)
         });
 
-        // Start at a random partition. Every partition then gets searched eventually, even if no
-        // orphan search ever completes.
+        // Start at a random partition. With a fixed order, an orphan search that is always
+        // restarted before its end would never reach the last partitions.
         let [first_partition, ..] = random_u64().to_le_bytes();
         let started_at = time::mono();
         let mut sweep_result = Ok(());
@@ -100,8 +100,8 @@ impl Files {
                     bucket.rows_bucket_id,
                     &[],
                 ));
-                // Skip a partition if a majority of its replicas is not up, because every operation
-                // would time out. The quorum alarms already report this problem.
+                // Skip a partition unless a majority of its replicas is up. Without a majority,
+                // every operation would time out. The quorum alarms already report this problem.
                 if !self.has_majority(bucket, partition, live_owners.len()) {
                     continue;
                 }
@@ -161,9 +161,10 @@ impl Files {
             return Ok(());
         }
 
-        // The local replica is used only to select candidate rows. For each candidate, the closure
-        // returns whether an upload has expired. An undecodable row counts as expired. The edit
-        // below rereads each expired row by quorum, and fails if the row is unreadable.
+        // The local replica only selects candidates: the rows with an upload that can expire.
+        // `check_expiry` returns `Some(has_expired)` for a candidate, and `Some(true)` for an
+        // undecodable row. `compare_and_set` below rereads each `Some(true)` row from a quorum, and
+        // fails if the row is undecodable there too.
         let now_ms = self.cluster.earliest_time_ms();
         let check_expiry =
             move |object: &Object| match decode_stored_row(object.live_siblings(0).next()) {
@@ -250,8 +251,8 @@ impl Files {
 
             for (key, mut chunks) in chunks_by_file {
                 let file = bucket.file(key);
-                // Read the row after listing the chunks. An earlier read could miss an upload that
-                // has begun since.
+                // Read the row after listing the chunks. In the opposite order, an upload could
+                // begin between the two steps, and its chunks would be mistaken for orphans.
                 let row = self.read_row(&file).await?;
                 chunks.retain(|chunk| !row.refers_to(chunk.upload));
                 self.delete_chunks(&file, chunks).await?;
@@ -317,8 +318,8 @@ impl Files {
         });
     }
 
-    /// Deletes the chunks of discarded uploads, which can never become a file's current version. A
-    /// failed deletion is queued for the next sweep.
+    /// Deletes the chunks of `dropped_uploads`. It must be impossible for these uploads to become
+    /// the file's current version. A failed deletion is queued for the next sweep.
     pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped_uploads: Vec<UploadExtent>) {
         for extent in dropped_uploads {
             if self.try_delete_upload(file, extent).await {
@@ -366,8 +367,8 @@ impl Files {
         let chunk_count = chunks.len() as u64;
         let delete = |chunk| async move {
             match self.write_chunk(file, chunk, Action::Delete).await {
-                // A damaged chunk cannot be overwritten until it is repaired. Delete the other
-                // chunks anyway.
+                // A damaged chunk cannot be overwritten until it is repaired. Leave it to an orphan
+                // search, and go on with the other chunks.
                 Err(NodeError::Corrupt { .. }) => {
                     self.health
                         .needs_orphan_search

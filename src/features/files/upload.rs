@@ -32,8 +32,8 @@ use ringfort_runtime::worker;
 /// of NB-IoT (narrowband cellular).
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a running upload renews its entry in the file's row (its metadata record). Without
-/// renewal, the entry expires after `UPLOAD_STALL_TIMEOUT_MS`. That is much longer than this
-/// interval plus the wait for one chunk, which can delay a renewal.
+/// renewal, the entry expires after `UPLOAD_STALL_TIMEOUT_MS`. Waiting for a chunk can delay a
+/// renewal, but the entry's lifetime far exceeds this interval plus that wait.
 const RENEW_INTERVAL: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -117,8 +117,8 @@ impl Files {
             permit,
         };
 
-        // Run the edit in its own task, so that it finishes even if the client disconnects. This
-        // guarantees that the abort after a disconnect runs after the edit.
+        // Run the edit in its own task, so that it finishes even if the client disconnects. The
+        // task owns `upload`, so the abort in `Upload::drop` cannot run before the edit.
         let begin_task = worker::spawn("file-begin", async move {
             match upload.files.edit(&upload.file, &begin_edit).await {
                 Ok(_) => Ok(upload),
@@ -288,8 +288,8 @@ impl Upload {
             .as_ref()
             .map_or(Ok(()), |share| share.charge_quota(bytes.len() as u64));
         // Ignore a write quota error on the last chunk. `begin_upload` verified that the file fits
-        // the quota, but then also charged the key's bytes. That extra charge must not fail the
-        // upload.
+        // the quota, and then charged the key's length as well. A file that just fits may therefore
+        // exceed the quota by that length.
         if self.options.expected_size != Some(self.received_bytes + bytes.len() as u64) {
             charge_result?;
         }

@@ -80,9 +80,9 @@ pub struct DeviceCounts {
 /// The last contacts, by device id and then by fleet name.
 pub type Contacts = BTreeMap<String, BTreeMap<String, Contact>>;
 
-/// Returns the key under which the table stores a fleet (a named set of devices). The key includes
-/// the fleet's generation, which changes when a fleet is removed and created again. So even a node
-/// that missed the removal does not attribute the old fleet's contacts to the new fleet.
+/// Returns a fleet's key in the table. A fleet is a named set of devices. The key includes the
+/// fleet's generation, which changes when a fleet is removed and created again. So even a node that
+/// missed the removal does not attribute the old fleet's contacts to the new fleet.
 fn fleet_key(state: &State, name: &str) -> String {
     match state.fleet_generation(name) {
         0 => name.to_owned(),
@@ -102,9 +102,9 @@ impl LastSeen {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             path,
-            // Pending removals require a save of the table. Until that save, every restart applies
-            // them again. That would drop a device's contact even if the device has made a request
-            // since its removal.
+            // If `removals` has entries, schedule a save of the table, which clears them. Until
+            // then, every restart applies those removals again, even to a device that has made a
+            // request since its removal.
             has_unsaved_changes: removals.needs_table_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),
@@ -380,8 +380,8 @@ impl LastSeen {
     }
 
     /// Waits until a fleet disappears from this node's copy of the cluster configuration. A fleet
-    /// that is absent from the start does not count, because the copy may be out of date after a
-    /// restart.
+    /// that is already missing when the wait begins does not count, because after a restart the
+    /// copy may simply be out of date.
     async fn wait_for_fleet_removal(&self) {
         let mut control_changes = self.control.watch_index();
         loop {
@@ -473,9 +473,9 @@ impl LastSeen {
     fn save(&self) -> io::Result<()> {
         let temp_path = self.path.with_extension("next");
         let write_file = || {
-            // Count the removals before writing, because the new file is certain to reflect only
-            // these. A device that is removed during the save may already be in the file, so its
-            // removal must stay in the list.
+            // Count the removals before writing. Only those devices are certain to be absent from
+            // the new file. A device that is removed during the save may already have been written,
+            // so its entry must stay in `removals`.
             let saved_removal_count = self.removals.lock().len();
 
             let mut output = File::create(&temp_path)?;
@@ -546,8 +546,8 @@ impl LastSeen {
 }
 
 pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
-    // Use Unicode case folding only for non-ASCII text. It allocates, which is too slow for a scan
-    // of millions of ids.
+    // Use Unicode case folding only for non-ASCII text. Folding allocates, which is too slow for a
+    // scan of millions of ids.
     if !id.is_ascii() || !search.id_substring.is_ascii() {
         return Phrase::new(&search.id_substring).is_in(id);
     }
@@ -588,7 +588,8 @@ impl Worker<Option<Instant>> for LastSeen {
                     self.run_blocking("ageing the device contacts", Self::add_idle_day)
                         .await;
                 }
-                // Saving drops the rows of a removed fleet, from memory and from the disk.
+                // Also save if a fleet was removed, because saving drops that fleet's rows, from
+                // memory and from the disk.
                 if self.has_unsaved_changes.swap(false, Ordering::Relaxed)
                     || self.has_removed_fleet()
                 {

@@ -32,10 +32,10 @@ pub struct Document {
     /// The public keys, as PEM text, that verify the tokens of the fleet's devices.
     #[schemars(length(max = 8))]
     pub keys: Vec<String>,
-    /// The patterns of the keys that a device may read.
+    /// The patterns that select the data keys that a device may read.
     #[schemars(length(max = 16))]
     pub read: Vec<String>,
-    /// The patterns of the keys that a device may write.
+    /// The patterns that select the data keys that a device may write.
     #[schemars(length(max = 16))]
     pub write: Vec<String>,
     /// The requests per second that a device may make at one machine.
@@ -91,7 +91,7 @@ pub struct PatternView {
     pub has_files: bool,
     /// Whether there are more keys than `keys` lists.
     pub more: bool,
-    /// The online presence ids that match this pattern.
+    /// The ids that match this pattern and are online, according to the bucket's presence tracking.
     pub present: Vec<Present>,
     /// Why the keys could not be listed.
     pub error: Option<String>,
@@ -231,8 +231,8 @@ impl Fleets {
                 .map_err(|error| Reason::Invalid.because(error.to_string()))?;
         }
 
-        // From data format level 4 on, one command sets both the definition and the write quota
-        // (`volume`). Lower levels need two commands.
+        // If the cluster's data format version (`FormatLevel`) is at least 4, one command sets both
+        // the definition and the write quota (`volume`). Older formats need two commands.
         if let Some(bytes_per_hour) = document.volume
             && self.control.state().level() >= FormatLevel::FOUR
         {
@@ -524,8 +524,8 @@ fn plan_restore(
     Ok((commands, conflicting_fleets))
 }
 
-/// Simulates a restore on a copy of the state, because the fleets of a backup may conflict with
-/// existing fleets.
+/// Checks that a restore would succeed, by applying its commands to a copy of `state`. The saved
+/// fleets may be incompatible with the existing fleets.
 pub fn check_restore(state: &State, saved_fleets: &[SavedFleet]) -> Result<(), NodeError> {
     let mut state_copy = state.clone();
     for command in plan_restore(state, saved_fleets)?.0 {

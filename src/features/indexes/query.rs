@@ -171,9 +171,9 @@ impl QueryRun<'_> {
     }
 
     async fn collect_page(mut self) -> Result<ResultPage, NodeError> {
-        // Return only a candidate's position as the cursor, never `resume_position`. The caller's
-        // token may be limited to a key prefix, and `resume_position` could reveal a key outside
-        // that prefix.
+        // The page's cursor must be a candidate's position, never `resume_position` (the last
+        // position scanned). The caller may have access to only one key prefix, and
+        // `resume_position` could reveal a key outside that prefix.
         let mut page = ResultPage::new(self.query.limit, self.query.with_values);
         let mut last_position = None;
         loop {

@@ -25,8 +25,8 @@ pub(super) struct Departures {
 }
 
 impl Departures {
-    /// Records a departure. Does nothing if the id already has one, because the same change
-    /// notification may arrive twice.
+    /// Records a departure. Does nothing if a departure is already recorded for the id, because the
+    /// same change notification may arrive twice.
     pub(super) fn record(&mut self, id: &str, at_ms: u64) {
         if self.time_ms_by_id.contains_key(id) {
             return;

@@ -19,8 +19,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::Share;
 
 /// To make room for another bucket, a device's request may disable presence in an unused bucket.
-/// This node must have tracked the unused bucket for at least this long. The delay stops a device
-/// that cycles through many buckets from flooding the audit log.
+/// That is allowed only if this node has tracked the unused bucket for at least this long. The
+/// delay stops a device that cycles through many buckets from flooding the audit log.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(60);
 
 impl TrackedBucket {
@@ -102,7 +102,7 @@ impl Presence {
     }
 
     /// Whether a bucket has no present ids, and its presence may be disabled. If an id arrives
-    /// right after this check, it appears offline until its next renewal.
+    /// between this check and the disabling, it appears offline until its next renewal.
     async fn is_unused(self: &Arc<Self>, caller: &Caller, bucket: &str) -> Result<bool, NodeError> {
         let Some(tracked) = self.get_or_track_bucket(self.control.view().value_bucket(bucket)?.id)
         else {

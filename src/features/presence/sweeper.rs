@@ -36,8 +36,8 @@ const DAMAGE_RETRY_DELAY: Duration = Duration::from_secs(120);
 /// The most row removals that run concurrently. Concurrent writes share fsyncs, but the limit must
 /// leave capacity for client requests.
 const CONCURRENT_REMOVALS_MAX: usize = 128;
-/// After a network partition, a node needs this long to receive a message from every peer. It must
-/// not remove its peers' rows earlier, because live peers still appear unreachable.
+/// After a network partition, a node needs this long to receive a message from every peer. Until
+/// then, live peers may still appear unreachable, so the node must not remove their rows.
 const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 impl Presence {
@@ -87,9 +87,10 @@ impl Presence {
         let mut is_newly_enabled =
             tracked.rows_bucket_id >= self.first_new_bucket_id && tracked.roster.lock().is_none();
         loop {
-            // Record the gaps (key ranges that this node has lost) before the attempt. If the
-            // attempt finds a new gap, it ends before it has seen the intact rows. The new gap then
-            // ends `wait_for_gap_change` at once, so the next attempt skips the long delay.
+            // Take a snapshot of the gaps (key ranges that this node has lost) before reading the
+            // rows. A read that discovers a new gap fails before it has seen the intact rows, so it
+            // should be retried soon. The new gap is missing from the snapshot, so
+            // `wait_for_gap_change` returns at once and the retry skips `DAMAGE_RETRY_DELAY`.
             let gaps = self.store.gaps().all();
             let error = match self.watches.subscribe_internal(tracked.rows_bucket_id) {
                 Ok(changes) => {
@@ -247,7 +248,8 @@ impl Presence {
         Ok(())
     }
 
-    /// Updates this node's in-memory departure time and lease of an id from the id's current rows.
+    /// Applies an id's current rows to this node's in-memory state: `departures` (when ids went
+    /// offline) and `local_leases` (when ids expire).
     fn record_rows(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
         if !rows.is_empty() {
             tracked.departures.lock().remove(id);
@@ -280,8 +282,8 @@ impl Presence {
             });
     }
 
-    /// Removes this node's rows once their ids time out. Also removes abandoned rows, whose node
-    /// has been unreachable for too long. Never returns.
+    /// Removes this node's rows once their ids time out. Also removes *abandoned* rows: the rows of
+    /// nodes that have been unreachable for too long. Never returns.
     async fn remove_expired_rows(&self, tracked: &TrackedBucket) {
         let remove_local_rows = async {
             loop {

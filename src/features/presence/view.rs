@@ -21,8 +21,8 @@ use ringfort_proto::presence::roster::{PresenceCount, Roster};
 use ringfort_proto::presence::{self, PresenceClaim};
 use ringfort_runtime::error::NodeError;
 
-/// The time limit for skipping the tombstones of offline ids. After it, a listing returns a short
-/// page, so that typical clients do not time out.
+/// A listing may have to skip many tombstones of offline ids. After this time it stops skipping and
+/// returns a short page, so that typical clients do not time out.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// An id that has neither signed off nor timed out.
@@ -169,7 +169,7 @@ impl Presence {
     }
 
     /// Returns the recent departures of the ids with a prefix, the latest first. They come from
-    /// this node's memory, and may lag slightly behind the stored rows.
+    /// this node's memory, and may lag slightly behind the stored presence data.
     pub async fn recent_departures(
         self: &Arc<Self>,
         bucket: &str,

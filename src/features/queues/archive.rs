@@ -104,8 +104,8 @@ impl Queues {
         )
     }
 
-    /// Copies a dead job to the archive. Like a worker's report on a job, this write is allowed
-    /// even when disk space is low.
+    /// Copies a dead job to the archive. This write is allowed even when disk space is low, as is
+    /// the write that completes or fails a job.
     async fn copy_to_archive(
         &self,
         group_key: &IndexKey,
@@ -244,8 +244,8 @@ impl Queues {
         job_tag: Tag,
         command: JobCommand,
     ) -> Result<JobsChanged, NodeError> {
-        // Try the group's row first. If the job is being archived right now, the read of the
-        // archive below still finds it.
+        // Try the group's row first, and then the archive. Archiving moves a job in the same
+        // direction, so a job that is being moved cannot be missed.
         let mut changes = self
             .apply_to_row(queue, key, command, TargetJobs::One(job_tag))
             .await?;

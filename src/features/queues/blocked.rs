@@ -7,8 +7,8 @@ use ringfort_observe::outcomes::dependencies::BlockingCondition;
 use ringfort_proto::queue::row::{JobStage, QueueRow};
 use ringfort_proto::resource::ResourceKind;
 
-/// A group counts as blocked only if at least this many jobs wait behind its first job. Fewer are
-/// normal.
+/// A group counts as blocked only if at least this many jobs wait behind its first job. A shorter
+/// backlog is normal.
 const BLOCKED_JOBS_MIN: usize = 3;
 /// A group counts as blocked only if its first job is delayed by at least this long. Shorter delays
 /// are normal.

@@ -39,16 +39,16 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// A scan's result is cached for the scan's duration multiplied by one of these factors. The first
-/// is for interactive requests, and the second for the background counts that alarms use.
+/// A scan's result is cached for a multiple of the time that the scan took. The first factor
+/// applies to interactive requests. The second applies to the background counts that alarms use.
 const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
 /// An interactive request bypasses the cache if the last scan took no longer than this.
 const FAST_SCAN_THRESHOLD: Duration = Duration::from_millis(200);
 /// A queue that no worker has polled for this long counts as unattended. This is twice the maximum
 /// wait of a worker's poll.
 const UNATTENDED_AFTER_MS: u64 = 10 * 60_000;
-/// The most rows (stored groups of jobs) that one scan passes to [`Queues::advance_row`] for
-/// maintenance.
+/// The most rows that one scan passes to [`Queues::advance_row`], which updates a row's timers and
+/// archives or deletes its dead jobs. A row stores one group of jobs.
 const ROWS_TO_ADVANCE_MAX: usize = 10_000;
 
 /// Even an unchanged partition is rescanned after this time. The rescan finds the dead (permanently
@@ -140,8 +140,8 @@ impl Queues {
                 .copied()
                 .unwrap_or_default()
         };
-        // Query a reachable node even if it is primary for no partition. Its response includes when
-        // a worker last polled it.
+        // Query a reachable node even if it is primary for no partition. The unattended-queue alarm
+        // needs the time at which a worker last polled that node.
         let should_query = |node: &_| {
             !primary_partitions(*node).is_empty() || self.kv.strong().is_reachable(*node)
         };

@@ -2,9 +2,9 @@
 //! objects, and *puts*, which enqueue further jobs.
 //!
 //! A group is a sequence of jobs that run in order, and has a size limit. A put into a full group
-//! has two risks. The running job may deadlock, if it belongs to that group. Or it may be retried
-//! forever, and repeat its earlier puts each time. A group therefore has a [`Reserve`]: extra room
-//! that only puts by jobs may use.
+//! has two risks. If the put waits for room and the running job belongs to that group, the job
+//! deadlocks. If the put fails, the job may be retried forever, and repeat its earlier puts each
+//! time. A group therefore has a [`Reserve`]: extra room that only puts by jobs may use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -79,8 +79,9 @@ impl JobRun {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records that this run has cancelled jobs. Cancelling a job frees its idempotency key, so the
-    /// run's later puts must not reuse saved results.
+    /// Records that this run has cancelled jobs. Cancelling a job frees its idempotency key, so a
+    /// later put with that key must enqueue a new job. The run's later puts therefore ignore saved
+    /// results.
     pub fn record_cancel(&self) {
         self.has_cancelled_jobs.store(true, Ordering::Relaxed);
     }
@@ -130,9 +131,9 @@ fn hash_of(value: &impl Serialize) -> Tag {
 }
 
 impl Queues {
-    /// Whether this job's group is so full that a put may have to wait for the job to end. If the
-    /// job runs in an external worker, its queue is unknown. The result is then true whenever the
-    /// job has a group.
+    /// Whether a put into `job`'s group may have to wait for `job` to end, because the group is
+    /// nearly full. For a job that runs in an external worker, the queue is unknown and the group
+    /// cannot be read. The result is then true whenever the job has a group.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self
             .read_group_row(job)
@@ -218,7 +219,8 @@ impl Queues {
     }
 
     /// Chooses how much reserve a put may use in the full group at `key`. Fails with
-    /// [`NodeError::JobGroupFull`] if the running job can safely be retried later instead.
+    /// [`NodeError::JobGroupFull`] if no reserve is needed, because the running job can safely be
+    /// retried later.
     async fn choose_reserve(
         &self,
         run: &JobRun,

@@ -60,8 +60,9 @@ pub(super) struct OfferState {
 }
 
 /// Maps each node to its *home partition*: any one partition whose owner list starts with that
-/// node. For a job without a group, the window uses the home partition of the node that wrote the
-/// job. The writing node is then the job's primary, and can lease it in one Paxos round.
+/// node. The window assigns a job without a group to the home partition of the node that wrote the
+/// job, not to the partition of the job's key. The writing node thus counts as the job's primary,
+/// and can lease the job in one Paxos round.
 ///
 /// The map is empty unless every owner replicates the whole queue.
 type HomePartitions = BTreeMap<NodeId, PartitionId>;
@@ -152,8 +153,8 @@ impl Queues {
         }
     }
 
-    /// Returns the owner that should be asked for an offer first, based on the local replica.
-    /// Returns `None` unless this node replicates and has indexed the whole queue.
+    /// Uses the local replica to choose which owner to ask first for an offer. Returns `None`
+    /// unless this node replicates and has indexed the whole queue.
     pub(super) async fn preferred_owner(
         self: &Arc<Self>,
         queue: &Queue,
@@ -320,8 +321,8 @@ impl Queues {
     }
 
     /// Waits until the `ready` index is built, and returns true. Returns false if damaged data
-    /// prevents some partitions from being indexed. That is no error, because the rest of the queue
-    /// must keep working. The damage raises its own alarm.
+    /// prevents some partitions from being indexed. Such damage is not returned as an error,
+    /// because the rest of the queue must keep working. The damage raises its own alarm.
     async fn wait_for_ready_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let index = Index::new(bucket, &due::time_index(READY_FIELD));
         let deadline = MonotonicTime::now() + INDEX_BUILD_TIMEOUT;

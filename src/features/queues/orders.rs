@@ -72,9 +72,9 @@ fn invalid_cursor_error() -> NodeError {
 
 /// A position in the list of waiting jobs.
 struct WaitingCursor {
-    /// The time that splits the list into two parts. The first part has the groups that become
-    /// ready before this time, and the second part has the rest. All pages use the same horizon, so
-    /// that no group is listed twice or omitted.
+    /// The *horizon*: the time that splits the list into two parts. The first part has the groups
+    /// that become ready before this time, and the second part has the rest. All pages use the same
+    /// horizon, so that no group is listed twice or omitted.
     horizon_ms: u64,
     /// Whether the cursor is in the second part of the list.
     is_beyond_horizon: bool,
@@ -352,9 +352,10 @@ impl Queues {
             Box::pin(self.control.ensure_format_level(caller, FormatLevel::FOUR)).await?;
         }
 
-        // Audit every command from a console session. For other callers, skip cancellations and all
-        // commands of the deployed app, because programs may cancel jobs as often as they enqueue
-        // them. The audit entry omits the group's name, which may be personal data.
+        // Audit every command from a console session. Outside a session, do not audit the deployed
+        // app's commands or any cancellation. Programs may cancel jobs as often as they enqueue
+        // them, which would flood the audit log. The audit entry omits the group's name, which may
+        // be personal data.
         if command != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
             let (action, description) = match command {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),

@@ -110,8 +110,8 @@ impl Drop for WaitingTakeGuard<'_> {
 }
 
 impl Queues {
-    /// Leases jobs that are ready now. Returns no jobs to a long poll without a `group` while other
-    /// takes are waiting. That poll must queue behind them in [`Self::wait_for_jobs`].
+    /// Leases jobs that are ready now. A long poll without a `group` gets no jobs here while other
+    /// takes are waiting. It must queue behind those takes in [`Self::wait_for_jobs`].
     pub async fn take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -234,8 +234,9 @@ impl Queues {
             return Ok(is_worth_trying.then(|| group.clone()));
         }
 
-        // Do not search if the report is likely to be refused. An owner reserves an offered job for
-        // one second, so an unused offer would hide the job from all workers.
+        // Do not search if the receipt is stale, because the report will probably be refused and no
+        // job will be leased. An owner reserves an offered job for one second, so an unused offer
+        // would hide that job from all workers.
         if self.is_receipt_stale(queue, receipt).await? {
             return Ok(None);
         }
@@ -495,7 +496,8 @@ impl Queues {
                 keys.extend(offer.primary_rows);
                 // A row is normally offered by its primary (its first reachable owner), but the
                 // primary may briefly miss a new job. A take that does not wait therefore uses the
-                // other owners' offers at once. A long poll uses them only for overdue rows.
+                // other owners' offers at once. A long poll uses such an offer only if the row has
+                // been ready for a while.
                 fallback_offers.extend(offer.fallback_rows.into_iter().filter(|(_, ready_ms)| {
                     !is_long_poll || due::should_handle(*ready_ms, now_ms, false)
                 }));
@@ -611,7 +613,8 @@ impl Queues {
         self.leased_job_count
             .fetch_add(jobs.len() as u64, Ordering::Relaxed);
 
-        // These jobs are already leased, so return them even if another group failed.
+        // The jobs in `jobs` are already leased, so return them even if leasing from another row
+        // failed.
         match first_error {
             Some(error) if jobs.is_empty() => Err(error),
             _ => Ok(jobs),

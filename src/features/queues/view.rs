@@ -129,7 +129,7 @@ pub struct QueueView {
     /// The number of jobs that have expired or failed permanently.
     pub dead: u64,
     /// The number of dead jobs that were deleted to make room for newer dead jobs of the same
-    /// group. Only earlier Ringfort releases did this.
+    /// group. Only earlier Ringfort releases deleted jobs for this reason.
     pub displaced: u64,
     /// When the longest-waiting ready job became ready.
     #[schemars(transform = schema::time)]

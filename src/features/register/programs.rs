@@ -81,9 +81,9 @@ impl ProgramList {
         })
     }
 
-    /// Returns the running program that should acquire the id at `key` next, other than the current
-    /// holder. The choice uses rendezvous hashing of program names, so restarting a program does
-    /// not change it.
+    /// Chooses which running program should be the next holder of the id at `key`. The current
+    /// holder is excluded. The choice uses rendezvous hashing of program names, not of session ids,
+    /// so it stays the same when a program restarts.
     pub(super) fn next_holder(
         &self,
         sessions: &ProgramSessions,
@@ -174,9 +174,9 @@ impl ProgramDirectory {
         Arc::clone(&cached_list.0)
     }
 
-    /// Refuses a session that has never sent a heartbeat. Enrolment counts as a heartbeat. Without
-    /// this check, a caller that may not send heartbeats could fill the list of programs by
-    /// enrolling sessions.
+    /// Refuses a session that has never sent a heartbeat. Enrolling a session adds it to the
+    /// leader's list of programs, as a heartbeat does. Without this check, a caller that lacks the
+    /// permission to send heartbeats could fill that list by enrolling sessions.
     pub(super) async fn check_session_is_known(
         &self,
         session: &ProgramSession,

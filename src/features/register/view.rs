@@ -45,9 +45,9 @@ pub struct IdView {
 #[schemars(rename = "RegisterProgram")]
 pub struct ProgramRef {
     pub name: String,
-    /// The id of the program's session (its current run). Set only for the holder. It is withheld
-    /// for the program that is next in line, because anyone who knows a session id can send
-    /// heartbeats for that session.
+    /// The id of the program's session (its current run). Set only for the holder. The next
+    /// program's session id is not shown, because anyone who knows a session id can send heartbeats
+    /// for that session.
     #[serde(rename = "life")]
     pub session_id: Option<String>,
     pub url: Option<String>,

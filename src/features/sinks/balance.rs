@@ -162,7 +162,8 @@ impl SinkService {
     ) -> Result<Vec<HourView>, NodeError> {
         let (_, feeds) = self.find_sink(sink_name).await?;
 
-        // Save the progress first, so that every accepted change counts as delivered.
+        // First make all nodes save their progress. A change that the receiver has accepted counts
+        // as delivered only once that is saved.
         self.request_all(SinkRequest::SaveProgress).await;
 
         let mut totals_by_hour = BTreeMap::<u64, (HourView, u64)>::new();
@@ -252,7 +253,8 @@ impl SinkService {
         }
 
         if after.is_none() {
-            // Save the progress first, so that every accepted change counts as delivered.
+            // First make all nodes save their progress. A change that the receiver has accepted
+            // counts as delivered only once that is saved.
             self.request_all(SinkRequest::SaveProgress).await;
         }
 

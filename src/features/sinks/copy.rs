@@ -164,8 +164,8 @@ impl SinkService {
         };
 
         // Before it reads a key, this scan *settles* the key: it commits or aborts any Paxos write
-        // in progress. A write that began before the sink existed is never logged. If such a write
-        // took effect after the read, the sink would miss it.
+        // in progress. This is needed because a write that began before the sink existed is never
+        // logged. If it took effect after the read, neither the copy nor the log would contain it.
         self.kv
             .visit_settled_objects(bucket_id, forward_range("", after), PAGE_KEYS, collect)
             .await?;

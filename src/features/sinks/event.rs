@@ -102,8 +102,8 @@ impl<'e> Event<'e> {
         };
         let declares_json = is_json_type(content_type);
 
-        // A type such as `application/x-ndjson` only resembles JSON. The event keeps that type, and
-        // carries the value as a string.
+        // A content type such as `application/x-ndjson` has "json" in its name but is not JSON. The
+        // event keeps that content type, and carries the value as a string.
         let is_json_like = !declares_json && content_type.to_ascii_lowercase().contains("json");
         let json = if text.is_some() && coding::may_be_json(content_type) && !is_json_like {
             JsonPortability::classify(body)
@@ -139,8 +139,8 @@ impl<'e> Event<'e> {
 }
 
 /// Returns the time of an event: normally the version's timestamp, but the logging time if that
-/// timestamp is in the future. After one write from a node with a fast clock, all later versions of
-/// the key have future timestamps too.
+/// timestamp is in the future. A key's timestamps never decrease. One write from a node with a fast
+/// clock therefore also gives the key's later versions future timestamps.
 fn event_time_ms(change: &LoggedChange) -> u64 {
     let version_time_ms = change.version.written_at_ms();
     let is_in_the_future =

@@ -63,7 +63,8 @@ pub enum EventSelection {
 }
 
 impl EventCommand {
-    /// Returns the entries whose delivery outcome this command can change.
+    /// Returns the entries that this command applies to: the delivered ones for `Resend`, and the
+    /// parked ones for `Retry` and `Drop`.
     fn eligible_entries(self, progress: &DeliveryProgress, feed_id: SinkId) -> EntryNumberSet {
         if self == Self::Resend {
             progress.entries_with_outcome(feed_id, DeliveryOutcome::Delivered)
@@ -307,8 +308,8 @@ impl SinkService {
                     .save_delivery_progress(segment, &progress, context)
                     .await?;
 
-                // Send the new progress to all nodes. The delivering node may not be in the quorum
-                // that acknowledged the write.
+                // Send the new progress to all nodes, so that the delivering node stops sending the
+                // parked entries. That node may not be in the quorum that stored the progress.
                 if command == EventCommand::Park {
                     self.request_all(SinkRequest::MergeProgress { segment, progress })
                         .await;

@@ -68,7 +68,8 @@ struct BucketScan {
     /// scan.
     repair_count: u64,
     /// The keys whose outbox may be non-empty. Each key maps to `(version, time)`: the oldest
-    /// version in its outbox at the last check, and when that version was first seen.
+    /// version in its outbox at the last check, and when that version was first seen. Before the
+    /// first check, the version is `None` and the time is when the key was added.
     candidates: BTreeMap<Blob, (Option<Dot>, MonotonicTime)>,
 }
 
@@ -126,8 +127,8 @@ impl OutboxScanner {
         }
     }
 
-    /// Logs the leftovers. This waits for quorums, so it runs separately from
-    /// [`Self::run_scan_loop`], which must not fall behind the feed of changed keys.
+    /// Writes the leftovers to the change log. These writes wait for quorums, so they are kept out
+    /// of [`Self::run_scan_loop`]. That loop must not fall behind the feed of changed keys.
     pub(super) async fn run_logging_loop(&self) {
         let log_leftover = |key: IndexKey| async move {
             let versions = self.kv.strong().read_outbox(&key).await?;

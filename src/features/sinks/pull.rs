@@ -1,6 +1,6 @@
 //! Serves pull consumers: clients that fetch a sink's events in batches and then confirm them. Each
-//! event is an entry of a bucket's change log, and each partition of a log is delivered by one
-//! node.
+//! event is an entry of a bucket's change log. Each partition of a log has one *delivering node*,
+//! which hands out that partition's entries.
 //!
 //! A consumer may call any node. That node collects a batch from the delivering nodes. Each
 //! delivering node leases (reserves) its part of the batch in memory. The batch id encodes the list
@@ -195,8 +195,8 @@ impl SinkService {
             .find(|bucket_feed| bucket_feed.log_id == id.segment.bucket)
         {
             Some(bucket_feed) => Ok((id, bucket_feed.bucket.clone(), change)),
-            // The change's bucket was added to the sink after `feeds` was read. The leases need no
-            // release, because they expire.
+            // The change's bucket was added to the sink after `feeds` was read. Fail without
+            // releasing the leases, because they expire by themselves.
             None => Err(NodeError::Busy),
         };
         let changes = leased_changes
@@ -258,8 +258,8 @@ impl SinkService {
         Ok(())
     }
 
-    /// Fails if a refused id is not in the batch. Such an id is probably mistyped, and confirming
-    /// the batch would record the intended event as delivered.
+    /// Fails if a refused id is not in the batch. Such an id is probably mistyped. Confirming the
+    /// batch would then record as delivered the event that the consumer meant to refuse.
     async fn check_refused_are_in_batch(
         &self,
         sink_name: &str,
@@ -444,7 +444,8 @@ impl SinkService {
         for (feed_id, id) in entries {
             let change = match self.read_entry(id) {
                 Ok(Some(change)) => change,
-                // The entry is missing or damaged. Replica repair will restore a damaged one.
+                // The entry is missing or damaged, so drop it from the in-memory backlog. A damaged
+                // entry returns once it has been repaired from another replica.
                 Ok(None) => {
                     self.lock_backlog().on_removed(id);
                     continue;
@@ -592,9 +593,9 @@ impl SinkService {
         }
     }
 
-    /// Returns the keys of a partition whose changes the second site (a linked cluster) has not
-    /// received yet, according to this node's log. Returns `None` if there are too many such keys,
-    /// or if they are not known yet. Blocks the thread.
+    /// Returns the keys in `partition` that have changes waiting for the second site (a linked
+    /// cluster), according to this node's log. Returns `None` if there are too many such keys, or
+    /// if they are not known yet. Blocks the thread.
     pub(crate) fn keys_unsent_to_site(
         &self,
         bucket: &str,

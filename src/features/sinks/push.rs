@@ -40,8 +40,9 @@ use ringfort_runtime::worker::{self, Worker};
 /// The pause after a batch that was not full. It lets changes accumulate, so that a busy bucket
 /// does not cause one request per write.
 const LINGER_DELAY: Duration = Duration::from_millis(25);
-/// How often an idle sender checks for waiting entries. New entries wake the sender, but an
-/// operator's resend or retry does not, and neither does taking over a partition.
+/// How often an idle sender checks for waiting entries. New entries wake the sender at once.
+/// Polling finds the others: entries that an operator resends or retries, and entries of a
+/// partition that this node takes over.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A sender saves its progress after this many entries. This limits the duplicate deliveries after
 /// a crash.
@@ -191,7 +192,7 @@ fn refusals_in_response(
         .get(header::CONTENT_ENCODING)
         .is_some_and(|coding| coding != "identity");
 
-    // Some servers compress although the request asks them not to.
+    // Some servers compress the response even though the request has `Accept-Encoding: identity`.
     let body = if is_compressed && !body.is_empty() {
         &compressed::gunzip_prefix(body, RESPONSE_BYTES_MAX + 1)
             .map_err(|_not_gzip| "its Content-Encoding cannot be read")?
@@ -260,9 +261,9 @@ impl SinkService {
 
             let mut targets: BTreeMap<String, PushTarget> = targets.collect();
 
-            // A cluster that was restored as a copy of another cluster must not call external
-            // servers, so its changes stay in the log. The app gets no events either, because its
-            // handlers may call external servers.
+            // Run no senders in a cluster that was restored as a copy of another cluster. Such a
+            // copy must not call external servers, so its changes stay in the log. This includes
+            // sinks that target the app, because the app's handlers may call external servers.
             if state.is_restored_copy() {
                 targets.clear();
             }
@@ -458,8 +459,8 @@ impl Sender {
         delivery_result
     }
 
-    /// Records the sink's error after a failed request, or clears it after any other result. The
-    /// error is not cleared while a suspect is still undelivered.
+    /// Records the sink's error after a failed request. After any other result, clears the error,
+    /// unless `self.suspects` still has undelivered events.
     fn update_last_error(&self, delivery_result: &DeliveryResult, suspect: Option<FeedEntry>) {
         let errors = &self.service.last_errors;
         if matches!(
@@ -481,8 +482,8 @@ impl Sender {
                 Some((_, id)) => format!("{} (event {id})", delivery_result.summary),
                 None => delivery_result.summary.clone(),
             };
-            // This sender runs in its own async task, so name the sinks' background worker
-            // explicitly as the error's source.
+            // Attribute the error to the sinks' background worker. The worker must be named,
+            // because this sender runs in a separate async task.
             tasks::record_error(
                 SinkService::NAME,
                 format!("sink `{}`: {error}", self.sink_name),

@@ -46,9 +46,10 @@ impl SinkService {
             .cloned()
     }
 
-    /// Reads a record twice, so that at least one event carries the fully merged record. The first
-    /// read ensures that a quorum stores `writes`. If two nodes deliver two concurrent writes, the
-    /// node with the later second read then sees both writes.
+    /// Reads a record twice, so that at least one event carries the fully merged record. Suppose
+    /// that two nodes each deliver one of two concurrent writes. Each node's first read ensures
+    /// that a quorum stores its own `writes`. Whichever node starts its second read last therefore
+    /// sees both writes.
     async fn read_record(
         &self,
         bucket: Bucket,
@@ -74,8 +75,9 @@ impl SinkService {
         (key, record)
     }
 
-    /// Replaces the value of each log entry from a `map` bucket with the current record. Returns
-    /// the completed entries, and the `T` of each entry whose read failed.
+    /// Replaces the value of each log entry from a `map` bucket with the current record. `T` is a
+    /// tag by which the caller identifies an entry. Returns the completed entries, and the tags of
+    /// the entries whose record could not be read.
     ///
     /// An entry is in neither list if its record is not available yet, or if the batch has reached
     /// `bytes_max`. Such an entry stays undelivered.

@@ -18,12 +18,12 @@ use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 use ringfort_runtime::error::NodeError;
 
 const PAGE_KEYS: usize = 2000;
-/// The memory limit for the deletes, which are held until the restored bucket replaces the old one.
-/// It allows about a million short keys.
+/// The memory limit for the deletes, enough for about a million short keys. The deletes are held in
+/// memory until the restored bucket replaces the old one.
 const DELETES_BYTES_MAX: usize = 192 << 20;
 
 impl SinkService {
-    /// Returns a delete for each key that `bucket` has and the staging bucket lacks. The staging
+    /// Returns a delete for each key that is in `bucket` but not in the staging bucket. The staging
     /// bucket holds the restored data, and will replace `bucket`. Returns nothing if `bucket` has
     /// no sink.
     pub async fn deletes_for_dropped_keys(
@@ -96,8 +96,8 @@ impl SinkService {
             return Ok(());
         }
 
-        // Catch up with the Raft leader. This node finds the change log for this bucket id only
-        // once it knows that the restored bucket has replaced the old one.
+        // Catch up with the Raft leader. `bucket` is the id of the restored bucket. That id has a
+        // change log only once this node knows that the restored bucket has replaced the old one.
         self.control.raft.catch_up().await?;
         let view = &self.control.view();
         let log_change = |change| self.kv.log_for_all_sinks(view, bucket, change);

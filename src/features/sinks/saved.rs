@@ -99,9 +99,9 @@ impl UndeliveredScan {
 
 impl SinkService {
     /// Returns the next page of undelivered changes, or `None` at the end. Includes parked changes
-    /// (those set aside for an operator). Omits the entries from a full copy of the bucket's
-    /// existing values, because a restored sink repeats that copy. After an error, the scan's
-    /// position is unchanged.
+    /// (those set aside for an operator). A new sink first copies the bucket's existing values into
+    /// the log. Those entries are omitted, because a restored sink repeats the copy. After an
+    /// error, the scan's position is unchanged.
     pub async fn next_undelivered(
         &self,
         scan: &mut UndeliveredScan,
@@ -251,8 +251,8 @@ impl SinkService {
         Ok(saved_changes)
     }
 
-    /// Restores a sink, and leaves it paused for two reasons. The backup lacks the sink's secret,
-    /// and a restored cluster must not start calling external servers by itself.
+    /// Restores a sink, and leaves it paused. There are two reasons: the backup lacks the sink's
+    /// signing secret, and a restored cluster must not start calling external servers by itself.
     pub async fn restore_sink(
         &self,
         caller: &Caller,

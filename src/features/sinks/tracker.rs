@@ -71,7 +71,8 @@ impl SinkService {
     }
 
     /// Rescans the logs after each repair of damaged data, to find the entries that were unreadable
-    /// before. `seen_repair_count` is the store's repair count before the last scan.
+    /// before. `seen_repair_count` is the number of repairs that the store had made before the last
+    /// scan.
     async fn rescan_after_repairs(self: &Arc<Self>, mut seen_repair_count: u64) {
         loop {
             sleep(RESCAN_INTERVAL).await;
@@ -135,7 +136,7 @@ impl SinkService {
     }
 
     /// Updates the backlog with the partitions that this node delivers. A partition is delivered by
-    /// its most preferred live replica.
+    /// its first live replica. Fit (healthy) replicas come first.
     fn assign_partitions(&self, started_at: MonotonicTime) {
         let view = self.control.view();
         let members_up = self.members_up();
@@ -153,9 +154,9 @@ impl SinkService {
             };
 
             // Wait `TAKEOVER_DELAY_MS` before delivering a newly assigned partition, so that the
-            // previous delivering node can stop and save its progress. A new log has no such node.
-            // Its delay counts from this node's start, and only gives this node time to learn which
-            // nodes are up.
+            // previous delivering node can stop and save its progress. A log that is new to the
+            // backlog counts the delay from this node's start instead. There the delay only gives
+            // this node time to learn which nodes are up.
             let deliver_from = if backlog.has_log(log.id) {
                 now
             } else {
@@ -234,8 +235,8 @@ impl SinkService {
     }
 
     /// Returns the full logs, which refuse writes. All logs share one size limit. Once it is
-    /// reached, a log is full if it uses at least `limit / number of logs`. One dead receiver
-    /// therefore does not block writes to all buckets.
+    /// reached, a log is full if it uses at least `limit / number of logs`. A dead receiver
+    /// therefore blocks writes only to the buckets whose logs have grown large.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
         let bytes_max = self.log_bytes_max();
         let bytes_by_log = self.lock_backlog().bytes_by_log().clone();
@@ -273,7 +274,8 @@ impl SinkService {
         }
     }
 
-    /// Reads the delivery progress of newly assigned segments from a quorum.
+    /// Reads from a quorum the delivery progress of the segments that this node has just taken
+    /// over.
     pub(super) async fn read_taken_over_progress(&self) {
         let unread_segments: Vec<Segment> = self
             .lock_backlog()

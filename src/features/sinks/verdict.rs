@@ -29,7 +29,8 @@ pub fn parse_refusal_response(body: &[u8]) -> Result<Vec<Refusal>, &'static str>
         .as_ref()
         .map_or(body, |text| text.trim().as_bytes());
 
-    // Also accept an array of objects, because workflow automation tools wrap a response in one.
+    // Also accept an array of objects, because workflow automation tools wrap their response in an
+    // array.
     let objects = serde_json::from_slice::<JsonObject<'_>>(body)
         .map(|object| vec![object])
         .or_else(|_| serde_json::from_slice(body));

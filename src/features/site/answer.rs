@@ -23,7 +23,7 @@ use ringfort_runtime::error::NodeError;
 
 const LEASE_MS_MAX: u64 = 3_600_000;
 
-/// What a call's secret authenticates it for: an invite, or an existing link.
+/// What a call's secret belongs to: an invite, or an existing link.
 enum SecretGrant {
     ByInvite(Invite),
     ByLink(Link),
@@ -238,8 +238,9 @@ impl SiteService {
                     .await;
 
                 // Report the unreadable keys as remaining, so that the caller requests them again.
-                // When only unreadable keys are left, this call fails. The caller then requests
-                // their removal from the leased batch of changes.
+                // If no object could be read at all, return the error. The caller then sends
+                // `ReportUnmerged`, which removes those keys from the batch of changes it has
+                // leased.
                 let remaining_keys = [remaining_keys, read_failures.keys].concat();
                 match read_failures.error {
                     Some(error) if object_batch.objects.is_empty() => return Err(error),

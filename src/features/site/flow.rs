@@ -1,10 +1,11 @@
 //! Transfers changes in one direction between two linked clusters (sites). This code runs on the
 //! site that opens the connections.
 //!
-//! A log batch is a set of leased change log entries, each of which names a key. One log batch is
-//! transferred at a time, and log batches shrink on a slow connection. The current values of its
-//! keys are sent in one or more messages, called object batches. A key that cannot be transferred
-//! is withheld: it is removed from the log batch, so that the other keys can be confirmed.
+//! A log batch is a set of leased change log entries, each of which names a key. The current values
+//! of those keys are sent in one or more messages, called object batches. One log batch is
+//! transferred at a time, and log batches shrink on a slow connection. A key that cannot be
+//! transferred is withheld: it is removed from the log batch, so that the other keys can be
+//! confirmed.
 
 use std::time::{Duration, Instant};
 
@@ -34,12 +35,12 @@ pub(super) struct LinkFlow<'s> {
     link: &'s Link,
     connection: SiteConnection<'s>,
     sizer: BatchSizer,
-    /// The lease duration for the next log batch. It follows the transfer time of the previous
-    /// batch, so that a lease does not expire on a slow connection.
+    /// The lease duration for the next log batch. It is a multiple of the previous batch's transfer
+    /// time, so that a lease does not expire on a slow connection.
     lease_duration: Duration,
-    /// How far the other site has purged tombstones, according to its last reply. These purge
-    /// floors are sent back with each object batch. If the other site has purged more since then,
-    /// it refuses the values as possibly stale. Used only when sending.
+    /// The other site's purge floors (how far it has purged tombstones), from its last reply. They
+    /// are sent back with each object batch. If the other site has purged more since that reply, it
+    /// refuses the values, because they could revive a deleted key. Used only when sending.
     remote_purge_floors: Option<SitePurgeFloors>,
     /// The id of the log batch that the next fetch confirms. Used only when receiving.
     unconfirmed_batch_id: Option<String>,
@@ -198,8 +199,9 @@ impl<'s> LinkFlow<'s> {
         failures
     }
 
-    /// Sends one object batch, and returns the keys that the other site requests again. A
-    /// connection failure clears the cached purge floors.
+    /// Sends one object batch, and returns the keys that the other site requests again. If the
+    /// batch may have been too large for the connection, shrinks later batches and clears
+    /// `remote_purge_floors`. That ends the loop in `send_keys`.
     async fn deliver(
         &mut self,
         purge_floors: SitePurgeFloors,
@@ -324,8 +326,8 @@ impl<'s> LinkFlow<'s> {
     }
 
     async fn fetch(&mut self) -> Result<Reply, NodeError> {
-        // Each fetch also confirms the previous log batch, until one gets a response. A repeated
-        // confirmation is harmless.
+        // A fetch also confirms the previous log batch. If the fetch gets no response, the next
+        // fetch repeats the confirmation, which is harmless.
         let acked_batch = self.unconfirmed_batch_id.clone();
         let lease_ms = time::millis(self.lease_duration);
         let entries_max = self.sizer.entries_max();
@@ -344,9 +346,9 @@ impl<'s> LinkFlow<'s> {
         let started_at = time::mono();
         let reply = self.connection.call(call).await;
         match &reply {
-            // The response to an earlier attempt was lost, and its log batch is still leased. The
-            // reply to this retry may therefore be empty, and does not prove that the current batch
-            // size works.
+            // The connection retried this fetch, because the first response was lost. The changes
+            // in that response are still leased, so this reply may be empty. It therefore does not
+            // prove that the current batch size works.
             Ok(Reply::Objects { .. }) if self.connection.has_lost_response => {
                 self.unconfirmed_batch_id = None;
                 self.shrink_batches(entries_max);
@@ -359,7 +361,7 @@ impl<'s> LinkFlow<'s> {
                 self.unconfirmed_batch_id = None;
 
                 // Several log entries may refer to one key, so the number of keys does not show
-                // whether the batch was full. Count every batch as full.
+                // whether the batch was full. Count every leased batch as full.
                 let entry_count = if batch_id.is_some() {
                     entries_max
                 } else {
@@ -374,14 +376,15 @@ impl<'s> LinkFlow<'s> {
                 );
             }
             Err(_) if self.connection.may_be_too_large() => self.shrink_batches(entries_max),
-            // Stop repeating the confirmation, because it may have caused the refusal.
+            // The other site refused the fetch, or sent an unexpected reply. Leave the confirmation
+            // out of the next fetch, in case it was the cause.
             Ok(_) | Err(_) => self.unconfirmed_batch_id = None,
         }
         reply
     }
 
-    /// Reduces the size of later log batches after a failed download. `entry_count` is the size of
-    /// the failed batch; its size in bytes is unknown.
+    /// Reduces the size of later log batches after a failed download. `entry_count` is the number
+    /// of entries in the failed batch. The batch's size in bytes is unknown.
     fn shrink_batches(&mut self, entry_count: usize) {
         self.sizer.record_failure(
             BatchSize {

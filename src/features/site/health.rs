@@ -31,13 +31,14 @@ use ringfort_runtime::worker::Worker;
 /// The other site counts as silent after this long without a status report. A report is expected
 /// every second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a comparison request stays valid. A waiting caller renews its request before then.
+/// How long a comparison request stays valid. The node that waits for the result keeps renewing its
+/// request.
 const COMPARISON_REQUEST_TTL: Duration = Duration::from_secs(3);
 
 const APP_OBJECTS_WARNING: &str = "each site has its own objects, so an id that is called at both can put the same key \
     into a linked bucket twice, and one value is lost; call each id at one site only, or put the site's name into its keys";
 
-/// This node's knowledge of the link's status. Times are monotonic.
+/// This node's knowledge of the link's status.
 #[derive(Default)]
 pub(super) struct LinkStatus {
     /// The Unix time at which the link was created. A different time means a new link, and resets
@@ -298,8 +299,8 @@ impl SiteService {
             LinkState::Idle
         };
 
-        // If the other site is only silent, hide any earlier error. A reader would mistake that
-        // error for the cause of the failure.
+        // If the link fails only because no status reports arrive, hide any earlier error. An
+        // operator would mistake that error for the cause of the failure.
         let shown_error = if link_status.is_failing || failure_reason.is_none() {
             link_status.last_error.as_ref()
         } else {

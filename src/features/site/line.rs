@@ -105,8 +105,8 @@ pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, Ad
     let validate = |address: &String| {
         let address = address.trim().trim_end_matches('/');
 
-        // Validate against a temporary allowlist, which has the host only for an HTTPS address.
-        // Plain HTTP then passes only for the local host, which needs no allowlist entry.
+        // Require HTTPS, except for the local host. To do so, put the host on a temporary allowlist
+        // only if the address is HTTPS. The local host passes without an allowlist entry.
         let allowlist = host_and_port(address)
             .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
         let is_valid = address.len() <= ADDRESS_BYTES_MAX
@@ -226,9 +226,8 @@ impl<'s> SiteConnection<'s> {
             .await
     }
 
-    /// Tries the addresses in order until one responds. An established connection does not count as
-    /// a response, because a forwarded port may accept connections while the machine behind it is
-    /// down.
+    /// Tries the addresses in order until one responds. Connecting successfully is not enough,
+    /// because a forwarded port may accept connections while the machine behind it is down.
     async fn try_each_address(
         &mut self,
         body: Bytes,

@@ -57,7 +57,8 @@ fn bucket_definitions(buckets: &BTreeMap<String, OfferedBucket>) -> BTreeMap<Str
 
 impl SiteService {
     /// Creates an invite, and returns the command to run on the other cluster. If the sites are
-    /// already linked, the invite adds buckets or replaces the addresses and the secret.
+    /// already linked, a new invite can add buckets to the link, or replace the link's addresses
+    /// and secret.
     pub async fn create_invite(
         &self,
         caller: &Caller,
@@ -178,8 +179,9 @@ impl SiteService {
         state.check_not_restored_copy()?;
         state.check_other_site(remote_cluster)?;
 
-        // Derive the link's secret deterministically. A retry can then authenticate with that
-        // secret, even if the first attempt has used up the invite.
+        // Derive the link's secret from the invite's secret, so that every attempt gets the same
+        // one. A retry can then authenticate with that secret, even if the first attempt has used
+        // up the invite.
         let derivation_key = state
             .cluster_identity
             .as_ref()
@@ -279,9 +281,10 @@ impl SiteService {
                 BucketContents::default()
             };
 
-            // An app that was restored from a backup may reuse keys that it wrote after that
-            // backup. It would then overwrite newer values on the other site. A suspended app poses
-            // no such risk, because it does not run until an admin starts it.
+            // An app that was restored from a backup may write the same keys again, for example if
+            // it numbers them with a counter. It would then overwrite the values that the other
+            // site has received since the backup. A suspended app poses no such risk, because it
+            // does not run until an admin starts it.
             let state = self.control.state();
             let may_overwrite = !may_merge
                 && !state.sections.site_app_state.is_suspended
@@ -402,7 +405,8 @@ impl SiteService {
     pub async fn remove_link(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
         self.control.raft.catch_up().await?;
 
-        // Check access only if there is a link or an invite. Without one, the command fails anyway.
+        // Check access only if there is a link or an invite. With neither, the command fails
+        // anyway.
         if *self.control.state().sections.site != Site::default() {
             caller.check(Need::Data)?;
         }

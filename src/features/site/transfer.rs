@@ -275,8 +275,8 @@ impl SiteService {
         }
     }
 
-    /// Merges an object batch into this site's data. `purge_floors` are this site's floors from
-    /// before the other site read the objects.
+    /// Merges an object batch into this site's data. `purge_floors` show how far this site had
+    /// purged tombstones before the other site read the objects.
     pub(super) async fn merge_object_batch(
         &self,
         terms: &LinkTerms,
@@ -297,8 +297,8 @@ impl SiteService {
         }
 
         // Log the changes for this site's sinks (its outgoing change feeds) before merging. With
-        // the opposite order, a crash between the two steps would lose the log entries: the retry
-        // would find the objects already merged.
+        // the opposite order, a crash between the two steps would lose the log entries. The retry
+        // would find the objects already merged, and so would see no change to log.
         let logged_objects = self
             .log_selected_objects(
                 view,
@@ -322,8 +322,8 @@ impl SiteService {
         }
 
         // Changes of `map` buckets are the exception, and are logged after the merge. For these
-        // buckets, a sink reads the merged value when it delivers the change. Every attempt logs
-        // them, so a retry cannot miss them.
+        // buckets, a sink reads the merged value when it delivers the change. A crash cannot lose
+        // these log entries, because a retry logs them even if the object is already merged.
         merge_result.merged_count = self
             .log_selected_objects(
                 view,
@@ -338,9 +338,9 @@ impl SiteService {
         merge_result
     }
 
-    /// Validates an object from the other site. Returns `None` if the object must be read again.
-    /// That is the case if this site has purged tombstones or moved the key's partition since the
-    /// object was read. The object could then revive a deleted value.
+    /// Validates an object from the other site. Returns `None` if the other site must read the
+    /// object again, because it could revive a deleted value. That is possible if, since the first
+    /// read, this site has purged tombstones or moved the key's partition.
     fn validate_object(
         &self,
         view: &View,
@@ -370,8 +370,8 @@ impl SiteService {
     }
 
     /// Writes change log entries for this site's sinks, for each object that `should_log` selects.
-    /// Adds the keys that fail to `failures`. Returns all other objects, including those not
-    /// selected.
+    /// Adds the keys that fail to `failures`. Returns the objects that were logged or did not need
+    /// logging.
     async fn log_selected_objects(
         &self,
         view: &View,

@@ -103,7 +103,7 @@ pub struct LinkView {
     /// The changes that the other site has yet to send, according to its last status report. Null
     /// if this site only sends, or if no report has arrived.
     pub incoming: Option<Backlog>,
-    /// The number of outgoing changes that were rejected and set aside. Always 0, because the other
+    /// Always 0. This field counts outgoing changes that were rejected and set aside, but the other
     /// site never rejects individual changes.
     pub parked: u64,
     #[schemars(transform = schema::time)]

@@ -36,8 +36,7 @@ const FIRST_BYTES_MAX: usize = 64 * 1024;
 const CHUNK_BYTES: u64 = 256 * 1024;
 const REDIRECTS_MAX: usize = 5;
 const BUFFERED_CHUNKS_MAX: usize = 4;
-/// The maximum length of a stored ETag. Without a stored ETag, an unchanged file is detected by its
-/// hash.
+/// A longer ETag is not stored. An unchanged file is then detected by its hash instead.
 const ETAG_BYTES_MAX: usize = 256;
 
 type ChunkSender = mpsc::Sender<io::Result<Bytes>>;
@@ -62,7 +61,8 @@ pub(super) struct FileInfo {
     pub(super) etag: Option<String>,
     /// The `charset` of the server's `Content-Type`.
     pub(super) charset: Option<Encoding>,
-    /// Zero bytes are skipped so that a final line break is also found in UTF-16.
+    /// Used to detect a final line break. Zero bytes are skipped, because in UTF-16 a zero byte may
+    /// follow the line break.
     last_nonzero_byte: u8,
     size_bytes: u64,
     hasher: IncrementalSha256,
@@ -87,7 +87,7 @@ impl FileInfo {
     }
 
     /// Whether the file ends with a line break, which shows that its last line was not cut off.
-    /// Returns `None` for gzip files and spreadsheets, whose readers detect truncation themselves.
+    /// Returns `None` for gzip files and spreadsheets, whose decoders detect truncation themselves.
     pub(super) fn ends_in_newline(&self) -> Option<bool> {
         compressed::unpack_advice(&self.first_bytes)
             .is_none()

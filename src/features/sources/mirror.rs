@@ -113,8 +113,8 @@ pub(super) async fn remove_keys(
     let drain_progress = async { while progress_updates.recv().await.is_some() {} };
     match tokio::join!(removal, drain_progress).0 {
         Ok(report) => Ok(report.stored),
-        // Return the inner error. The message of `Interrupted` includes a line number in the file,
-        // which is meaningless for removed keys.
+        // Return the inner error. The message of `ImportInterrupted` includes a line number in the
+        // file, which is meaningless for removed keys.
         Err(NodeError::ImportInterrupted { source, .. }) => Err(*source),
         Err(error) => Err(error),
     }

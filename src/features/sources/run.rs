@@ -73,7 +73,7 @@ impl RunFailure {
     }
 }
 
-/// Converts an error that occurs before the first write. Later errors use
+/// Converts an error that occurs before the attempt has written to the bucket. Later errors use
 /// [`RunFailure::interrupted`].
 impl From<NodeError> for RunFailure {
     fn from(error: NodeError) -> Self {
@@ -268,8 +268,8 @@ impl Attempt<'_> {
     }
 
     /// Updates the bucket to match a file. If the file fails a safety check, it is marked as
-    /// blocked until an operator approves it. Some failed checks still let the rows be stored, but
-    /// none lets rows be removed.
+    /// blocked until an operator approves it. A blocked file never causes rows to be removed.
+    /// Whether its rows are stored depends on which check failed.
     async fn apply_file(&mut self, file: File, file_info: FileInfo) -> Result<(), RunFailure> {
         let definition = &self.source.definition;
         let hash = file_info.hash();
@@ -328,7 +328,8 @@ impl Attempt<'_> {
         let bucket = self.store_rows(scanned_file).await?;
         self.import_state.ends_in_newline = file_info.ends_in_newline() == Some(true);
 
-        // Storing may have rejected rows that passed the initial scan of the file.
+        // Check for rejected rows after storing. A row can be rejected then, even though it passed
+        // the initial scan of the file.
         let rejected_count = self.run.counts.rejected;
         let failed_check = failed_check
             .or((rejected_count > 0 && !is_approved).then_some(ImportFailure::RejectedRows));
@@ -364,12 +365,12 @@ impl Attempt<'_> {
 
         // Recording the import lets later runs skip an unchanged file. Record it only on a run's
         // first attempt. During a retry, another node's writes from an earlier attempt may still be
-        // in flight.
+        // in flight, and could change the bucket after this import.
         let is_complete_import =
             self.lease.attempt_number == 1 && (self.run.counts.rejected == 0 || is_approved);
 
-        // Do not record the import for a bucket with a TTL. If that TTL is removed, the next run
-        // must rewrite these rows without an expiry.
+        // Do not record the import for a bucket with a TTL. If that TTL is later removed, the next
+        // run must not skip the file: it has to rewrite these rows without an expiry.
         let has_no_ttl = bucket.definition.ttl_ms.is_none();
         let row_count = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
         let imported_file = ImportedFile {
@@ -430,8 +431,8 @@ impl Attempt<'_> {
         Ok(self.column_changes.is_some())
     }
 
-    /// Compares the file's keys with the bucket's. Also returns the last page of vanished keys,
-    /// which are in the bucket but not in the file.
+    /// Compares the file's keys with the bucket's. Also returns the last page of the vanished keys
+    /// (those in the bucket but not in the file).
     async fn compare_with_bucket(
         &self,
         file_keys: &FileKeys,
@@ -518,8 +519,8 @@ impl Attempt<'_> {
     }
 
     async fn remove_keys(&mut self, bucket: &Bucket, keys: Vec<Key>) -> Result<(), NodeError> {
-        // Stop if the source's definition has changed. The source may no longer be the bucket's
-        // only writer.
+        // Stop if the source's definition has changed during this attempt. The source may no longer
+        // be the bucket's only writer, so these keys may belong to another writer.
         if self.sources.control.state().source(self.name)?.0.revision != self.source.revision {
             return Err(NodeError::Unprocessable(
                 "the source was changed during the run".to_owned(),

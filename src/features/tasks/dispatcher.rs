@@ -45,8 +45,8 @@ enum Backend {
 }
 
 struct LocalFile {
-    /// The data directory. Each update of the file holds this lock throughout, so updates run one
-    /// at a time.
+    /// The directory that contains the file. Each update of the file holds this lock throughout, so
+    /// updates run one at a time.
     dir: Mutex<PathBuf>,
     state: watch::Sender<LocalTasks>,
 }
@@ -249,7 +249,8 @@ impl LocalFile {
         if let Err(error @ NodeError::Io { .. }) = &result {
             tracing::warn!(%error, "tasks that run on each machine wait for this machine's disk");
 
-            // Delay the error, because every caller retries immediately.
+            // Sleep before returning the error. Every caller retries immediately, which would
+            // otherwise cause a busy loop.
             tokio::time::sleep(DISK_RETRY_DELAY).await;
         }
         result

@@ -3,7 +3,8 @@
 //! storage. It reads a ledger from both places.
 //!
 //! A row's key in the bucket is `TASK-ID/POSITION`, where the position is a string that orders the
-//! task's rows. If two successive Raft leaders copy the same row, they write the same key.
+//! task's rows. Copying is idempotent: if two successive Raft leaders copy the same row, they write
+//! the same key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -137,8 +138,8 @@ impl TaskService {
             }
         }
 
-        // Let copied rows accumulate in the task's state, so that one command can remove several of
-        // them.
+        // Remove copied rows from the task's state only once several have accumulated. This saves
+        // commits.
         if task.ledger_rows.as_slice().len() >= 2 * LEDGER_ROWS_IN_METADATA {
             dispatcher
                 .commit(
@@ -161,8 +162,8 @@ impl TaskService {
         limit: usize,
         may_see_output: bool,
     ) -> Result<RunsView, NodeError> {
-        // Read the task's state before the bucket, because a row is removed from the state only
-        // after it has been copied to the bucket.
+        // Read the task's state before the bucket. In the opposite order, both reads could miss a
+        // row that moves from the state to the bucket.
         let task = self.find_task(name).await?;
 
         // For a task that runs on each node, a row's position starts with its scheduled time. A

@@ -36,7 +36,7 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The maximum back-off of a node that cannot connect to a task's program.
 const CONNECT_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// How long a stopping node keeps serving while it waits for its calls to finish.
+/// How long a stopping node keeps serving while it waits for its running attempts to finish.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// How often a node sends a heartbeat to renew an attempt's lease. The lease lasts four intervals.
@@ -94,8 +94,9 @@ impl TaskService {
         }
     }
 
-    /// Whether the task must not run yet. This applies in a cluster that was restored as a copy of
-    /// another cluster. The hold ends when an operator promotes the copy to replace the original.
+    /// Whether the task is on hold, and so must not run. Tasks are held only in a cluster that was
+    /// restored as a copy of another cluster. The hold ends when an operator promotes the copy to
+    /// replace the original.
     fn is_on_hold(&self, name: &str) -> bool {
         let state = self.control.state();
         state
@@ -157,7 +158,8 @@ impl TaskService {
             if let Some(outcome) = outcome
                 && outcome != LedgerOutcome::Ok
             {
-                // The attempt's note may quote a program's response, so only the outcome is shown.
+                // Record only the outcome. The attempt's note (its result text) may quote a
+                // program's response.
                 let error = format!("task `{name}`: an attempt ended as `{}`", outcome.name());
                 ringfort_base::tasks::record_error(Self::NAME, error);
             }
@@ -194,9 +196,9 @@ impl TaskService {
         }
     }
 
-    /// Renews the attempt's lease until the attempt is over. The call continues even while there is
-    /// no Raft leader to renew the lease. Its result is still accepted, unless another node has
-    /// taken over the run.
+    /// Renews the attempt's lease until the attempt is over. If there is no Raft leader to renew
+    /// the lease, this function keeps trying, and the attempt keeps running. The attempt's result
+    /// is still accepted, unless another node has taken over the run.
     async fn keep_renewing_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
@@ -205,8 +207,8 @@ impl TaskService {
                 Err(NodeError::Control(_)) => {
                     drop(renewer);
 
-                    // The lease has ended. Wait one more interval, because returning cancels the
-                    // call. The attempt's result may be in flight, or the program may be about to
+                    // The lease has ended. Returning cancels the attempt, so wait one more interval
+                    // first. The attempt's result may be in flight, or the program may be about to
                     // respond.
                     return sleep(HEARTBEAT_INTERVAL).await;
                 }
@@ -234,8 +236,8 @@ impl TaskService {
                 .map(|()| LedgerOutcome::Missed);
         };
 
-        // Wait until this node's copy of the task has reached the attempt's fencing token. The
-        // task's definition is then at least as new as the attempt.
+        // This node's copy of the task may lag behind the scheduler's. Wait until it shows the
+        // attempt's fencing token, so that the attempt does not use an outdated definition.
         self.dispatcher_for_task(name)
             .wait_until(|tasks| {
                 tasks
@@ -363,8 +365,9 @@ impl TaskService {
         };
 
         if status == StatusCode::ACCEPTED {
-            // Status 202 means that the program reports the result itself later. Wait until the end
-            // of the lease or the time limit cancels this future.
+            // Status 202 means that the program reports the result itself later. Wait here
+            // indefinitely. The caller drops this future when the lease ends or the time limit
+            // passes.
             return std::future::pending().await;
         }
 

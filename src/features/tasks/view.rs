@@ -60,8 +60,8 @@ impl TaskService {
         let mut task = self.find_task(name).await?;
 
         // Always show the definition from the cluster's metadata. A task that runs on each node
-        // also has a local copy, which lags briefly behind changes. An edit based on that stale
-        // copy would undo the latest change.
+        // also has a local copy, which lags briefly behind changes. A client that edited the stale
+        // definition and saved it would undo the latest change.
         if let Some(cluster_task) = self.cluster_dispatcher.tasks().by_name.get(name) {
             task.definition = cluster_task.definition.clone();
         }

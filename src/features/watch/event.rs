@@ -9,7 +9,7 @@ use ringfort_base::codec::{self, Blob};
 use ringfort_base::time::{self, WallTime};
 
 /// The maximum size of a value that is included in an event. Without this limit, a few large values
-/// could evict all other events from the in-memory buffer.
+/// could evict all other events from the bucket's in-memory buffer of recent events.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// The state of a key after one or more changes.

@@ -79,9 +79,9 @@ impl Watches {
             .map(|()| subscription)
     }
 
-    /// Subscribes to the keys under `prefix`. The first event is [`Event::Reset`], unless the
-    /// stream can resume after the event `resume_after`. Fails if the bucket is missing or is a
-    /// file bucket. Also fails if this node already watches too many buckets.
+    /// Subscribes to the keys under `prefix`. The stream resumes after the event `resume_after` if
+    /// it can. If it cannot, its first event is [`Event::Reset`]. Fails if the bucket is missing or
+    /// is a file bucket. Also fails if this node already watches too many buckets.
     pub async fn subscribe(
         self: &Arc<Self>,
         caller: &Caller,

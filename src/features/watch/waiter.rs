@@ -81,8 +81,8 @@ impl KeyWaiter {
             let wait_result =
                 tokio::time::timeout(time_to_expiry, self.latest_read.changed()).await;
 
-            // The driver's read may have begun before this request's quorum read, and so may be
-            // stale.
+            // The driver's read may have begun before the quorum read that returned `last_value`.
+            // Use the driver's result only if it is not older than `last_value`.
             let is_current = |object: &Arc<Object>| {
                 self.kv.is_not_older(
                     &index_key,
@@ -99,7 +99,8 @@ impl KeyWaiter {
                 _ => self.kv.get_for_watch(&self.bucket_name, &self.key).await?,
             };
 
-            // The channel closes (`Ok(Err(_))`) when the node stops or the bucket is replaced.
+            // Return even an unchanged value if the channel has closed (`Ok(Err(_))`). It closes
+            // when the node stops or the bucket is replaced.
             if Keys::state_tag(current_value.as_ref()) != last_state_tag
                 || matches!(wait_result, Ok(Err(_)))
             {

@@ -15,8 +15,9 @@ use ringfort_proto::control::credential::Credential;
 pub struct FileBodyMarker;
 
 /// Checks the credential before each chunk of a download. If the credential is no longer valid, the
-/// body fails with an error. A normal end would make a partial download appear complete. Event
-/// streams are exempt: they check access themselves, and report the reason to the client.
+/// body fails with an error. Ending the body normally would make a partial download appear
+/// complete. Event streams are exempt: they check access themselves, and report the reason to the
+/// client.
 pub fn abort_on_access_loss(
     node: &Node,
     credential: Option<Credential>,

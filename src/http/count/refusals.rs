@@ -91,8 +91,8 @@ pub(super) fn count_refused_operation(
     }
 }
 
-/// Classifies why a token was refused. Returns `None` if no cause applies. An example is the code
-/// `device_blocked`: an admin has blocked that device on purpose.
+/// Classifies why a token was refused. Returns `None` if no cause applies, as for the code
+/// `device_blocked`, where an admin has blocked the device on purpose.
 fn token_refusal_cause(code: &str, credential: &PresentedCredential) -> Option<RefusalCause> {
     match (code, credential) {
         ("unauthorized", PresentedCredential::NoToken { .. }) => Some(RefusalCause::MissingToken),
@@ -128,8 +128,8 @@ fn is_routine_error(status: StatusCode, code: &str) -> bool {
             // A write would move a bounded counter out of its range. That is comparable to a failed
             // precondition.
             | "too_low" | "too_high"
-            // A client may try to acquire a unique id (in a register bucket) just to learn who
-            // holds it.
+            // Another client holds the requested id (a lock in a register bucket). Clients may try
+            // to acquire an id just to learn who holds it.
             | "held"
             // Failures of the deployed JavaScript app raise a separate alarm.
             | "app_failed"

@@ -23,7 +23,7 @@ use ringfort_runtime::worker;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The web port's current listeners. They are shared with the code that hands sockets over to a
+/// The web port's current listeners. The list is shared with the code that hands sockets over to a
 /// replacement process.
 pub(super) type WebPortListeners = Arc<Mutex<Vec<Arc<TcpListener>>>>;
 

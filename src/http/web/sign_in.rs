@@ -6,9 +6,10 @@
 //! private page, 401 -> console /sign-in/app (-> /sign-in) -> /_ringfort/return -> the page
 //! ```
 //!
-//! The first two steps are HTML pages, not redirects, for two reasons. A redirect that follows a
-//! link in an email would not carry the `SameSite=Strict` cookie. And the console's `form-action`
-//! policy would block a redirect to another port.
+//! The 401 and `/sign-in/app` forward the browser with an HTML page, not an HTTP redirect, for two
+//! reasons. If the user arrives by a link in an email, a redirected request would not carry the
+//! `SameSite=Strict` cookie. And the console's `form-action` policy would block a redirect to
+//! another port.
 
 use askama::Template;
 use axum::extract::Request;
@@ -30,8 +31,9 @@ use ringfort_runtime::settings::web::without_port;
 pub const CONSOLE_SIGN_IN_PATH: &str = "/sign-in/app";
 const RETURN_PATH: &str = "/_ringfort/return";
 
-/// Follows the page's sign-in link, and appends the URL's fragment (`#...`). Only the browser knows
-/// the fragment, and the app's client-side router may need it.
+/// The script of the page that forwards to the sign-in. It appends the current URL's fragment
+/// (`#...`) to the page's link, and follows that link. Only the browser knows the fragment, and the
+/// app's client-side router may need it.
 const CONTINUE_SCRIPT: &str =
     "location.replace(document.links[0].href + encodeURIComponent(location.hash));\n";
 const NOTICE_CSP: &str =
@@ -110,8 +112,8 @@ fn check_origin(request: &Request) -> Result<(), Problem> {
     Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail))
 }
 
-/// Serves the paths below `/_ringfort/`. `request` is `&mut` only to keep the future `Send`,
-/// because a body is not `Sync`.
+/// Serves the paths below `/_ringfort/`. `request` is `&mut` only to keep the future `Send`. A
+/// `&Request` is not `Send`, because a body is not `Sync`.
 pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Response, Problem> {
     match request.uri().path() {
         "/_ringfort/sign-out" if is_navigation(request) => Err(Problem::bad_request(

@@ -29,7 +29,8 @@ pub struct ForeignObject {
     pub object: Object,
     /// This cluster's purge floor for the partition: a number that rises when tombstones are
     /// purged. It is recorded before the object is read from its source. An owner with a higher
-    /// floor refuses the object, because the object could resurrect a deleted value.
+    /// floor has purged tombstones since then. It refuses the object, which could resurrect a
+    /// deleted value.
     pub purge_floor: u64,
 }
 

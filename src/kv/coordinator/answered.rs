@@ -1,7 +1,7 @@
 //! Caches the responses to last-write-wins (`lww`) writes that have an `Idempotency-Key`. A retry
-//! gets the original response, even if another write has replaced the value since. The stored
-//! object cannot replace this cache, because the object does not show whether the first attempt got
-//! a response.
+//! gets the original response, even if another write has replaced the value since. The key's stored
+//! state is no substitute for this cache, because it does not show whether the first attempt got a
+//! response.
 
 use std::collections::VecDeque;
 

@@ -102,8 +102,8 @@ impl WriteBatch {
     }
 
     fn handle_events(&mut self, events: Vec<(usize, WriteEvent)>) {
-        // Apply the current cluster configuration to the writes first. Responses from an earlier
-        // epoch then do not count towards a quorum.
+        // Before handling the events, restart each write whose partition has a new epoch. Responses
+        // from the earlier epoch then do not count towards a quorum.
         let view = self.kv.view();
         let now = MonotonicTime::now();
 
@@ -313,8 +313,8 @@ fn merge_result_at(frame: &ResponseFrame, position: usize, merge_count: usize) -
     }
 }
 
-/// Waits until the writes are durable in this node's journal. Awaits the newest record first, so
-/// that the task wakes only once.
+/// Waits until the writes are durable in this node's journal. Awaits the newest record first. All
+/// older records are durable by then, so the task wakes only once.
 async fn wait_for_journal(
     syncs: Vec<(usize, u32, u32, Option<PendingCommit>)>,
 ) -> Vec<(usize, WriteEvent)> {

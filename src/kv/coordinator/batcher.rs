@@ -1,5 +1,5 @@
-//! Collects requests into batches. The first request opens a batch, and the caller that added it
-//! must start the batch. Later requests join the batch until it starts.
+//! Collects requests into batches. The first request opens a batch, and that request's caller must
+//! start the batch. Later requests join the batch until it starts.
 //!
 //! Sending a message costs as much as handling several requests. A batch therefore waits until most
 //! of the recently active clients have added a request, like the journal's group commit. A single
@@ -21,7 +21,7 @@ const CONCURRENT_BATCHES_MAX: usize = 2;
 /// The longest time that a batch waits for a permit and for more requests. The limit keeps one
 /// batch with a slow replica from delaying later batches.
 const WAIT_MAX: Duration = Duration::from_millis(2);
-/// A batch waits for at most this many requests, which are enough to amortize the cost of its
+/// A batch waits for at most this many requests. That is enough to amortize the cost of its
 /// messages.
 const TARGET_LEN_MAX: usize = 16;
 
@@ -151,8 +151,9 @@ impl<T> NewBatch<T> {
             .fetch_add(requests.len(), Ordering::Relaxed)
             + requests.len();
 
-        // The client estimate normally decays slowly. If this batch missed its target length, the
-        // estimate drops to the batch's length at once.
+        // The estimated client count normally decays slowly. If this batch got fewer than
+        // `target_len` requests, the load has fallen, so the estimate drops to the batch's length
+        // at once.
         let decay_estimate = |client_count: usize| {
             if requests.len() < batch.target_len {
                 requests.len()

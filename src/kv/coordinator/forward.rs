@@ -80,8 +80,9 @@ impl Keys {
             request.deadline.as_millis(),
         );
 
-        // A write to a `map` bucket may be a patch, which must not be applied twice. Such a write
-        // is sent to the next owner only if the previous owner certainly did not apply it.
+        // A write to a `map` bucket may be a patch, such as a counter increment, which must not be
+        // applied twice. Such a write is sent to the next owner only if the previous owner
+        // certainly did not apply it.
         let state_machine = if bucket_info.kind == Kind::Map {
             state_machine.at_most_once()
         } else {

@@ -1,7 +1,7 @@
 //! Coordinates a quorum read across the key's owners (replicas). The request's task reads the local
 //! copy, and then hands the read to a batch (see `batch`). The batch exchanges the messages with
-//! the other owners. It continues after the client has its response, until read repair has updated
-//! the stale owners.
+//! the other owners. The batch keeps running after the client has its response, until read repair
+//! has updated the stale owners.
 //!
 //! A *view* is a node's copy of the cluster's configuration, as of one Raft log entry. The *view
 //! index* is the index of that entry. A partition's *epoch* is the version of its owner assignment.
@@ -167,8 +167,9 @@ pub(crate) struct CoordinatedRead {
     /// refuses the repair.
     purge_floor: u64,
     state_machine: Read,
-    /// Whether responding owners are recorded as fast, so that later reads prefer them. This is
-    /// true for a read that was sent to all owners, until the client has its response.
+    /// Whether this read measures which owners are fastest. Only a read that was sent to all owners
+    /// does so. The owners that respond before the client gets its result are recorded as fast, and
+    /// later reads prefer them.
     is_sampling_latency: bool,
     /// The highest view index among the owners that refused the read as stale.
     newest_view_index: u64,
@@ -262,9 +263,9 @@ impl CoordinatedRead {
         }))
     }
 
-    /// Whether the read must still be driven. A read ends early if its client disconnects. The
-    /// limit on concurrent requests counts only connected clients, so abandoned reads could
-    /// otherwise pile up.
+    /// Whether the read must still be driven. A read ends early if its client disconnects.
+    /// Otherwise abandoned reads could pile up, because the limit on concurrent requests counts
+    /// only connected clients.
     fn has_work(&self) -> bool {
         !self.state_machine.is_done()
             && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)

@@ -66,9 +66,9 @@ impl Keys {
         &self,
         request: &WriteRequest,
     ) -> Result<LocalWrite, NodeError> {
-        // A node cannot verify its clock until it has reached a peer. A write before then would
-        // fail to get a quorum, but would still be replicated later, possibly with a wrong
-        // timestamp.
+        // An `lww` write needs a correct timestamp, and a node cannot verify its clock until it has
+        // reached a peer. So wait for that. An earlier write would fail to get a quorum, but would
+        // still be replicated later, possibly with a wrong timestamp.
         let needs_other_owners = || {
             self.view()
                 .bucket_info(request.key.bucket())
@@ -329,7 +329,8 @@ pub struct CoordinatedWrite {
     /// The view from which the write's quorums were computed. Each request carries the partition's
     /// epoch in this view.
     view: Arc<View>,
-    /// The new version. Every object that is sent to an owner includes this write.
+    /// The new version. Every object that is sent to an owner contains this version, or a later one
+    /// that replaces it.
     version: Version,
     /// The new object and its encoding for the journal. The first message reuses that encoding.
     object_and_encoding: Option<(Arc<Object>, EncodedObject)>,
@@ -342,7 +343,7 @@ pub struct CoordinatedWrite {
     /// The `sync_number` of the newest [`WriteStep::Sync`].
     last_sync_number: u32,
     /// An owner that refused the write because of an outdated purge floor. This node must read its
-    /// object again, and send it to that owner.
+    /// local copy again, and send that copy to the owner.
     resend_to: Option<NodeId>,
     /// How many times the process had been paused (suspended or stalled) when the write began.
     pause_count_at_start: u64,
@@ -616,18 +617,20 @@ impl CoordinatedWrite {
     }
 
     /// Recreates the version with a timestamp above `stamp_to_beat`. Another owner holds a version
-    /// with that timestamp. That version may be older than this write, and so must not win.
+    /// with that timestamp. Despite its higher timestamp, that version may have been written before
+    /// this write, so it must not win.
     ///
-    /// Gives up if the write has a condition, or if the client may have stopped waiting. Such a
-    /// client may have sent a newer write, which this write must not replace.
+    /// Gives up if the write has a condition, or if the client may have stopped waiting. A client
+    /// that stopped waiting may have sent a newer write, which this write must not replace.
     fn recreate_version(&mut self, kv: &Keys, stamp_to_beat: Stamp) {
         let must_give_up = self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::pause_count() != self.pause_count_at_start
             || MonotonicTime::now() >= self.request.deadline
             || self.request.update.condition != Condition::None;
 
-        // If this node is no longer an owner, it may have dropped its copy of the key. A new copy
-        // would never be removed, and would block the purge of the key's tombstone.
+        // If this node is no longer an owner, it may have dropped its copy of the key. Recreating
+        // the version would store a new copy. That copy would never be removed, and would block the
+        // purge of the key's tombstone.
         let is_owner = kv.owns(&self.request.key);
 
         let WriteRequest { key, update, .. } = &self.request;
@@ -702,9 +705,9 @@ impl CoordinatedWrite {
         }
     }
 
-    /// Restarts the write with new quorums if `view` has a newer epoch. The caller must first
-    /// perform all pending effects. Otherwise their objects would be sent with the new epoch and
-    /// purge floor.
+    /// Restarts the write with new quorums if `view` has a newer epoch. The caller must first call
+    /// `collect_steps`. Otherwise objects that were read earlier would be sent with the new epoch
+    /// and purge floor.
     pub(super) fn restart_if_epoch_changed(&mut self, kv: &Keys, view: &Arc<View>) {
         if !Arc::ptr_eq(view, &self.view)
             && view.assignment(self.request.key.partition()).epoch != self.epoch()
@@ -714,8 +717,9 @@ impl CoordinatedWrite {
             self.view = Arc::clone(view);
             self.update_log_entry(kv);
 
-            // Read the object again in the new epoch, because new owners do not know the earlier
-            // purge floor. If this node's journal refused the write, nothing is resent.
+            // Read the object again in the new epoch. New owners do not know the earlier purge
+            // floors, so they could not refuse an object that was read before a purge. If this
+            // node's journal refused the write, nothing is resent.
             if let Some(object) = self.reload_object(kv) {
                 self.state_machine
                     .restart(quorums, object, MonotonicTime::now().as_millis());

@@ -34,8 +34,9 @@ const ROWS_BYTES_MAX: usize = 512 * 1024;
 /// The memory for values that are read ahead, divided equally among the prefetched keys. A value
 /// that exceeds its share is dropped, and read again when the scan reaches it.
 const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
-/// The minimum fetch size for a bucket that is partitioned by key prefix, where consecutive keys
-/// often lie in the same partition. It applies to every fetch but the first.
+/// The minimum number of keys per fetch in a bucket that is partitioned by key prefix. In such a
+/// bucket, consecutive keys often lie in the same partition. The minimum does not apply to the
+/// first fetch from each partition.
 const PREFIX_FETCH_LEN_MIN: usize = 32;
 
 /// Describes what a [`LocalScan`] reads.
@@ -103,8 +104,8 @@ impl PartialOrd for HeapEntry {
 
 struct PartitionCursor {
     partition: PartitionId,
-    /// The fetched entries, each with a flag that is true if the entry is complete. If the flag is
-    /// false, the value must still be read.
+    /// The fetched entries, each with an `is_complete` flag. If the flag is false, the entry's
+    /// value was too large to read ahead, and must still be read.
     prefetched: VecDeque<(KeyedObject, bool)>,
     last_fetched_key: Vec<u8>,
     has_more: bool,
@@ -406,8 +407,9 @@ impl Keys {
             limit,
             detail,
         } = request;
-        // Limit the length of the bounds, because they are copied for each partition. A valid
-        // request always passes, because its sender truncates longer bounds.
+        // Limit the length of the bounds, because they are copied for each partition. A correct
+        // sender never exceeds these limits: it truncates a longer `after_key`, and sends no
+        // request for a longer prefix.
         if prefix.0.len() > KEY_BYTES_MAX || after_key.0.len() > KEY_BYTES_MAX + 1 {
             return into_peer_response(Err(PeerError::TooLarge));
         }

@@ -28,8 +28,8 @@ pub struct JoinedWalk {
 }
 
 /// How many rows an unordered walk (see [`JoinedWalk::in_any_order`]) reads in key order, before it
-/// switches to one partition at a time. A small bucket thus needs one round of requests, instead of
-/// one round for each of the 256 partitions.
+/// switches to one partition at a time. A small bucket is thus read completely in key order. That
+/// takes one round of requests, instead of one round for each of the 256 partitions.
 const INITIAL_KEY_ORDER_ROWS: usize = 4000;
 
 enum WalkOrder {
@@ -166,8 +166,8 @@ impl JoinedWalk {
         WalkStep::NeedsFetch
     }
 
-    /// Like [`Walk::try_next`]. The bucket id in an entry's key may belong to either bucket, so
-    /// callers must use only the user key.
+    /// Like [`Walk::try_next`]. The bucket id in an entry's key may be that of the main bucket or
+    /// of the strong fields' bucket, so callers must use only the user key.
     pub fn try_next(&mut self) -> WalkStep {
         let Some((strong_walk, strong_field_names)) = self.strong_walk.as_deref_mut() else {
             return self.try_next_without_strong_fields();

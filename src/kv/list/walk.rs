@@ -3,9 +3,9 @@
 //! object.
 //!
 //! If an owner fails or stops responding, the walk resumes after the last returned key with other
-//! owners. A failed owner is retried only if there is no quorum without it. The walk resumes in the
-//! same way if an owner has a newer *layout* (assignment of partitions to nodes). The layout is
-//! part of a node's *view*, its copy of the cluster's configuration.
+//! owners. A failed owner is retried only if there is no quorum without it. The walk also resumes
+//! after the last returned key if an owner has a newer *layout* (assignment of partitions to
+//! nodes). The layout is part of a node's *view*, its copy of the cluster's configuration.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -97,7 +97,8 @@ enum RowsResponse {
     Rows(Vec<KeyedObject>, bool),
     /// The owner cannot list these partitions. The error is `Some` only if the owner is this node.
     Unreadable(Partitions, Option<NodeError>),
-    /// The owner has a newer layout. The number is the Raft log index of the owner's view.
+    /// The owner has a newer layout. The number is the Raft log index of the owner's view, or 0 if
+    /// the owner is this node.
     StaleView(u64),
 }
 
@@ -247,8 +248,9 @@ impl Walk {
             }
 
             if can_continue {
-                // The rows of a snapshot are not confirmed through Paxos. The value with the
-                // highest accepted ballot wins, as in Paxos recovery after a power cut.
+                // Confirm the rows of a strong bucket through Paxos, unless they come from a
+                // snapshot. In a snapshot, the value with the highest accepted ballot wins, as in
+                // Paxos recovery after a power cut.
                 if attempt.kind.is_strong() && self.snapshot.is_none() {
                     self.confirmed_rows = Box::pin(self.take_confirmed_rows(&mut attempt))
                         .await?
@@ -280,7 +282,7 @@ impl Walk {
         })
     }
 
-    /// Takes all rows of a strong bucket that the merger has completed. Rereads each row whose
+    /// Takes all fully merged rows of a strong bucket from `attempt.merger`. Rereads each row whose
     /// value may differ from the value that Paxos chose.
     async fn take_confirmed_rows(
         &self,

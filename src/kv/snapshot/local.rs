@@ -96,9 +96,9 @@ impl LocalSnapshots {
             .get(&id)
             .is_some_and(|(_, last_used_at)| last_used_at.elapsed() < IDLE_TIMEOUT)
         {
-            // The snapshot keeps obsolete index tables on disk, and these may fill it. Snapshots
-            // serve backups, which matter less than client writes. So release the snapshot when the
-            // disk fills up, unless the disk was already full at the start.
+            // The snapshot prevents obsolete index tables from being deleted, which may fill the
+            // disk. Snapshots serve backups, which matter less than client writes. So release the
+            // snapshot when the disk fills up, unless the disk was already full at the start.
             let had_space_at_start = !initial_health.is_full
                 && initial_health
                     .space

@@ -93,7 +93,8 @@ impl Acceptor {
             .journal()
             .batch_submissions(|| requests.into_iter().map(start_vote).collect());
 
-        // Await the newest record first, so that the task wakes only once.
+        // Await the newest journal record first. Once it is durable, so are the earlier records,
+        // and the task wakes only once.
         for vote in votes.iter_mut().rev() {
             if let Some(pending) = vote.as_mut().ok().and_then(|vote| vote.pending.take())
                 && pending.wait_durable().await.is_err()
@@ -102,8 +103,8 @@ impl Acceptor {
             }
         }
 
-        // During the wait, new owners may have copied the partition from this node without this
-        // vote. The vote must then not count.
+        // The partition may have moved during the wait, and the new owners' copy may lack a vote.
+        // Such a vote must not count towards a majority.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let finish_vote = |vote: Result<PendingVote, StrongResponse>| match vote {

@@ -125,8 +125,8 @@ async fn send_batch(
 ) {
     let local_node = acceptor.cluster.identity.node;
 
-    // Split the requests for each owner into messages. Each message is described by its size in
-    // bytes and the positions of its requests.
+    // Split the requests for each owner into messages. Each tuple describes one message: its size
+    // in bytes, and the indexes of its requests in `requests`.
     let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
     for (index, request) in requests.iter().enumerate() {
         let request_bytes = request.body.approx_size();
@@ -164,8 +164,8 @@ async fn send_batch(
         monotonic_ms,
     }) = in_flight.next().await
     {
-        // The first remote response usually completes the majority. Release the permit, so that the
-        // next batch can start.
+        // This node's vote and the first remote response usually form a majority. Release the
+        // permit, so that the next batch can start.
         if from != local_node && monotonic_ms.is_some() {
             drop(permit.take());
         }

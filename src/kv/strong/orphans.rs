@@ -15,17 +15,17 @@ use ringfort_runtime::worker;
 /// its lease expires.
 const RETRY_BUDGET: Duration = Duration::from_secs(600);
 
-/// Proposes the release in the background. The request to take the job may not have taken effect
-/// yet. In that case the release only cancels that request.
+/// Proposes the release in the background. If the worker's timed-out request has not been applied
+/// yet, there is no lease to release. `release_step` then cancels the worker's request instead.
 pub(super) fn release_in_background(strong: &Arc<Strong>, key: &IndexKey, release_step: QueueStep) {
     let strong = Arc::clone(strong);
     let key = key.clone();
     worker::spawn("orphaned job", async move {
         let started_at = MonotonicTime::now();
         while started_at.elapsed() < RETRY_BUDGET {
-            // Submit the release even while there is no majority, so that it waits among the key's
-            // pending requests. The first successful proposal then includes the release. Thus the
-            // release is applied before any other request can find the lease expired.
+            // Submit the release even while there is no majority, so that it is queued for the
+            // key's first successful proposal. Otherwise another request could run first, find the
+            // lease expired, and treat the job as timed out.
             let attempt_started_at = MonotonicTime::now();
             if strong
                 .apply_queue_step(&key, release_step.clone())

@@ -13,7 +13,7 @@ use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::paxos::promise::Promise;
 use ringfort_store::cache_size;
 
-/// The cache's capacity: about 70,000 keys, if this node is a replica of each.
+/// The cache's capacity. It holds about 70,000 entries that have no `CachedPromise::cell`.
 const CACHE_BYTES: u64 = 16 << 20;
 /// The bytes that the cache needs for an entry, in addition to its key and its Paxos state.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
@@ -28,8 +28,8 @@ pub(super) struct CachedPromise {
 
 enum PromiseEntry {
     Available(CachedPromise),
-    /// A proposal is using the promise. The entry stays, so that the cache knows which keys are
-    /// used often.
+    /// A proposal is using the promise. The entry is not removed, so that the cache's eviction
+    /// policy keeps the key's usage history.
     Taken,
     /// The promise is invalid. The key's next proposal needs a prepare round, even if the proposal
     /// in flight is chosen.
@@ -82,8 +82,9 @@ impl PromiseCache {
     }
 
     /// Forces a prepare round for the key's next proposal. Call this when an owner has promised a
-    /// higher ballot. That owner rejects every write until a prepare round raises the ballot, even
-    /// though the other owners may still form a majority.
+    /// higher ballot than the cached one. Writes may still succeed on a majority of the other
+    /// owners. But that owner would reject them all until a prepare round raises this node's
+    /// ballot.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, PromiseEntry::Revoked);
     }

@@ -126,7 +126,7 @@ struct KeyQueue {
     reads_paused_until: MonotonicTime,
     /// How many of the waiting requests are writes.
     waiting_write_count: usize,
-    /// Whether a request has ever found another request waiting in this queue.
+    /// Whether this queue has ever held more than one request at a time.
     was_contended: bool,
     /// The owners whose last vote was a failure.
     failing_owners: Owners,
@@ -483,9 +483,10 @@ impl KeyQueue {
         }
 
         let is_owner = owners.contains(&self.strong.cluster.identity.node);
-        // The key's Paxos state records competing proposals for a limited time. A retry needs that
-        // record to determine that a rejected proposal had no effect. So the cached cell must
-        // expire before the record does.
+        // A non-owner caches a copy of the key's Paxos state (cell), which a competing proposal can
+        // make stale. A proposal built on a stale copy is rejected. Its retry must then prove that
+        // it had no effect, using the owners' record of the competing proposal. That record is kept
+        // for a limited time, so the copy must expire first.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),

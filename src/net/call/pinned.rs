@@ -1,5 +1,5 @@
-//! A TLS verifier that also accepts a self-signed server certificate, if that exact certificate is
-//! one of the trusted authorities. The standard verifier (webpki) rejects a CA certificate as a
+//! A TLS verifier that also accepts a self-signed server certificate, if a trusted authority has
+//! the same subject and public key. The standard verifier (webpki) rejects a CA certificate as a
 //! server certificate, but `openssl req -x509` marks every self-signed certificate as a CA.
 //! Accepting a trusted CA certificate is safe, because the holder of its key could issue any
 //! certificate anyway.
@@ -28,8 +28,8 @@ pub(super) fn verifier(
             server_chain.now,
             algorithms.all,
         ) {
-            // webpki returns `Other` if the server's certificate is a CA certificate. An expired
-            // certificate never matches this arm, because webpki checks the validity period first
+            // webpki returns `Other` if the server's certificate is a CA certificate. This arm
+            // never accepts an expired certificate, because webpki checks the validity period first
             // and returns a different error.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
                 if is_trusted_root(&authorities, server_chain.certificate) => {}

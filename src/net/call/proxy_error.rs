@@ -40,7 +40,7 @@ fn describe_io_error(error: &io::Error) -> String {
     }
 }
 
-/// The error codes, from the Squid proxy and RFC 9209, that guarantee that the request never
+/// Error codes from the Squid proxy and RFC 9209. Each of them guarantees that the request never
 /// reached the server.
 pub(super) const NOT_SENT_CODES: [&str; 15] = [
     "ERR_ACCESS_DENIED",

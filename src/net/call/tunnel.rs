@@ -40,8 +40,9 @@ pub(super) async fn open(
     }
 }
 
-/// Sends `request` and returns the response status. Reading the response in blocks cannot consume
-/// bytes of the tunnel, because the target server waits for the client to send first.
+/// Sends `request` and returns the response status. The reads cannot consume tunnelled bytes that
+/// follow the response, because the target server sends nothing until the client has sent
+/// something.
 async fn send_connect(stream: &mut impl Stream, request: &str) -> Result<u16, ProxyError> {
     stream
         .write_all(request.as_bytes())

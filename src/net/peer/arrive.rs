@@ -1,9 +1,9 @@
 //! Accepts incoming connections on the peer port, and classifies them. A connection is a *lane* (a
 //! peer's channel for one class of traffic), a join request or a crash report. A join request comes
 //! from a *guest*, a machine without a certificate. Both sides first send a *Hello* message with
-//! their protocol versions and the connection's purpose. Until then the connection is
-//! *unidentified*, and can only perform the handshake. Unidentified connections are limited in
-//! number, duration and frame size.
+//! their protocol versions and the connection's purpose. Until the Hellos are exchanged, the
+//! connection is *unidentified*, and can only perform the handshake. Unidentified connections are
+//! limited in number, duration and frame size.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +33,8 @@ use ringfort_base::open_files;
 
 /// The limit on unidentified connections. A guest's connection counts until its join request
 /// arrives. When a whole cluster starts at once, each peer opens four connections, one per lane. At
-/// the limit an old connection is evicted, because a legitimate handshake takes only milliseconds.
+/// the limit, an old connection is evicted. It is unlikely to be legitimate, because a legitimate
+/// handshake takes only milliseconds.
 pub(crate) const UNIDENTIFIED_CONNECTIONS_MAX: usize = 64;
 
 /// The pause after `accept` fails, for example for lack of file descriptors.
@@ -87,8 +88,8 @@ impl UnidentifiedConnections {
 }
 
 impl HandshakeSlot {
-    /// Takes a slot and passes it to `spawn_task`. If no slot is free, evicts another connection
-    /// first.
+    /// Takes a slot for a new connection, and passes the slot to `spawn_task`. If no slot is free,
+    /// evicts another connection first.
     fn spawn_with_slot(
         shared: &Arc<Shared>,
         source_ip: IpAddr,
@@ -435,8 +436,9 @@ impl UnidentifiedCaller {
                 RefusalReason::Removed,
                 removal_reason,
             )),
-            // The local member list may be stale, so the caller may be a member after all. Updates
-            // of the list arrive on the control (Raft) lane, so admit the caller on that lane only.
+            // The local member list may be stale, so the caller may be a member after all. Admit
+            // the caller on the control (Raft) lane only, because this node needs that lane to
+            // update its list.
             None if lane == Lane::Control && shared.inbox.may_use_control_lane(node) => {
                 match shared.add_non_member(node) {
                     Some(peer) => admit(peer),
@@ -474,8 +476,8 @@ impl UnidentifiedCaller {
 }
 
 /// Decides whether the authenticated `node` may deliver a crash report. A crash report comes from a
-/// separate process. That process does not count as a new incarnation of the node, so it cannot
-/// displace the node's current process.
+/// separate process. That process does not count as a new incarnation (process run) of the node, so
+/// it cannot displace the node's current process.
 fn check_crash_sender(shared: &Shared, node: NodeId) -> Result<Admission, Rejection> {
     match shared.peer(node) {
         Some(peer) if peer.outbound.for_lane(Lane::Bulk).is_cut() => Err((

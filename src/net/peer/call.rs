@@ -15,8 +15,9 @@ use ringfort_base::time;
 /// transfers). Each extension requires that a long frame made progress during the last
 /// `TIMEOUT_EXTENSION`. A frame is long if it takes several socket reads.
 const TIMEOUT_EXTENSION: Duration = Duration::from_millis(1500);
-/// The limit on the sum of all extensions. It is generous: four concurrent partition transfers on a
-/// 1 Mbit/s link need only a seventh of this time to send one batch each.
+/// The limit on the sum of all extensions. It is generous. For example, four partitions may be
+/// transferred at once over a 1 Mbit/s link. Sending one batch of each takes only a seventh of this
+/// time.
 const TOTAL_EXTENSION_MAX: Duration = Duration::from_secs(120);
 
 pub(super) struct PendingCall {

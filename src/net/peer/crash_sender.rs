@@ -91,7 +91,8 @@ impl CrashReportReceiver {
             }
         };
 
-        // Release the permit first, because the caller may be slow to close.
+        // Release the permit before closing the connection, because the caller may be slow to close
+        // its side.
         drop(report_permit);
         if send_result.is_ok() {
             let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;

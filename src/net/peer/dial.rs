@@ -26,7 +26,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_DIAL_TIMEOUT, PEER_SILENCE_MAX};
 use ringfort_base::{rng, time};
 
-/// The wait after the first failed dial. It doubles with each failure, with jitter.
+/// The wait after the first failed dial. The wait doubles with each failure, with jitter.
 const REDIAL_DELAY_MIN: Duration = Duration::from_millis(50);
 /// The longest wait between dials. It bounds how long a recovered peer goes unnoticed. One dial per
 /// lane and peer at this interval is cheap.
@@ -34,15 +34,15 @@ const REDIAL_DELAY_MAX: Duration = Duration::from_secs(2);
 /// How long a connection may be silent before it is pinged.
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long after the process-wide timer tick a ping is sent. All periodic tasks wake on that tick,
-/// and their work would inflate the measured round-trip time.
+/// The delay between the process-wide timer tick and a ping. All periodic tasks wake on that tick.
+/// Without the delay, their work would inflate the measured round-trip time.
 const PING_DELAY_AFTER_TICK: Duration = Duration::from_millis(20);
 
 /// The lane on which round-trip times are measured. Its messages are small and never wait for a
 /// disk.
 pub(super) const ROUND_TRIP_LANE: Lane = Lane::Gossip;
 
-/// The body of an unsolicited pong. Such a pong reports that the peer is still receiving a long
+/// The body of an unsolicited pong. Such a pong reports that its sender is still receiving a long
 /// frame (one that takes several socket reads). Older releases ignore the body.
 pub(super) const STILL_RECEIVING_PONG: &[u8] = &[1];
 
@@ -183,8 +183,8 @@ async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<DialledConnect
                 return Ok(connection);
             }
             Err(error) => {
-                // Fail the queued calls at once, so that they do not wait for the remaining
-                // addresses.
+                // Fail the queued calls at once, so that they do not wait while the remaining
+                // addresses are tried.
                 outgoing_lane.set_disconnected(LaneState::Down, ConnectionFailure::from(&error));
                 last_error = error;
             }

@@ -71,7 +71,8 @@ impl GuestConnection {
             }
         };
 
-        // Release the permit first, because the guest may be slow to close.
+        // Release the permit before closing the connection, because the guest may be slow to close
+        // its side.
         drop(join_permit);
         if send_result.is_ok() {
             let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;

@@ -31,7 +31,7 @@ impl IncarnationTracker {
         incarnation: Option<Incarnation>,
         is_current_silent: impl FnOnce() -> bool,
     ) -> bool {
-        // Some Ringfort releases send no incarnation. Such a peer is always admitted.
+        // A peer may run a release that sends no incarnation. Such a peer is always admitted.
         let Some(incarnation) = incarnation else {
             return true;
         };

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The number of samples for the median. A sample is taken every half second, so these samples span
-/// ten seconds. Brief congestion therefore does not move the median.
+/// The number of round-trip samples from which the median is computed. A sample is taken every half
+/// second, so these samples span ten seconds. Brief congestion therefore does not move the median.
 const MEDIAN_SAMPLES: usize = 20;
 /// The number of recent samples that are checked for late pings. They span one minute.
 const HISTORY_SAMPLES: usize = 120;
@@ -28,8 +28,8 @@ pub(super) struct RoundTrips {
     /// The latest round-trip times of the current connection.
     recent_samples: VecDeque<Duration>,
     /// The last `HISTORY_SAMPLES` round-trip times. Unlike `recent_samples`, they survive a
-    /// reconnect. A lossy link also drops connections, so clearing this history would hide the
-    /// packet loss.
+    /// reconnect. Packet loss often breaks the connection, so clearing this history at each
+    /// reconnect would hide the loss.
     history: VecDeque<Duration>,
 }
 
@@ -55,7 +55,8 @@ impl RoundTrips {
     }
 
     pub(super) fn record_ping(&mut self, now: Instant) {
-        // This bound is never reached in practice, because the connection times out first.
+        // This bound is never reached in practice, because the connection times out before that
+        // many pings go unanswered.
         if self.unanswered_pings.len() < MEDIAN_SAMPLES {
             self.unanswered_pings.push_back(now);
         }

@@ -280,13 +280,13 @@ async fn run_connection(
     disconnect
 }
 
-/// Returns when the peer has been silent for twice `PEER_SILENCE_MAX`. The peer's end of the
-/// connection already times out after one `PEER_SILENCE_MAX`.
+/// Returns when the peer has been silent for twice `PEER_SILENCE_MAX`. The peer times out sooner,
+/// after one `PEER_SILENCE_MAX`.
 ///
 /// On a slow link, the peer's pings wait behind a long frame (one that takes several socket reads).
 /// The peer would then receive no pongs, and consider this node dead. This function therefore sends
-/// unsolicited pongs while a long frame is arriving. The lane that measures round-trip times is
-/// exempt, because extra pongs would distort the measurement.
+/// unsolicited pongs while a long frame is arriving. It sends none on the lane that measures
+/// round-trip times, because extra pongs would distort the measurement.
 async fn wait_for_silence(receive_activity: &ReceiveActivity, connection: &Connection, lane: Lane) {
     while receive_activity.idle_time() < 2 * PEER_SILENCE_MAX {
         tick::next(PEER_PING_INTERVAL).await;
@@ -461,7 +461,8 @@ impl Drop for RunningRequest {
             .running_request_count
             .fetch_sub(1, Ordering::AcqRel);
 
-        // The writer of a closing connection waits for the last running request.
+        // Wake the writer of a closing connection, because it waits for the last running request to
+        // end.
         if self.connection.is_closing.load(Ordering::Acquire) {
             self.connection.writer_wakeup.notify_one();
         }

@@ -93,7 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         self.send(FrameKind::Hello, 0, &hello.encode()).await
     }
 
-    /// Exchanges Hellos (the opening protocol messages), and then sends a single request: a join
+    /// Exchanges Hellos (the first frame from each side), and then sends a single request: a join
     /// request or a crash report. Returns the kind and body of the reply. The reply may be a
     /// refusal of the connection.
     pub(super) async fn request_once(
@@ -143,9 +143,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         }
     }
 
-    /// Closes gracefully, so that the other side can read all that was sent. Incoming bytes are
-    /// drained for a few reads first. Closing a socket with unread bytes would reset the
-    /// connection, and discard data that is still in transit.
+    /// Closes gracefully, so that the other side can read all that was sent. Closing a socket with
+    /// unread bytes would reset the connection and discard data in transit. So up to four reads
+    /// first drain the incoming bytes.
     pub(super) async fn close(mut self) {
         let _shutdown_result = self.writer.shutdown().await;
         for _ in 0..4 {
@@ -220,7 +220,8 @@ pub(super) struct ReceiveActivity {
     /// The time of the last arrival, in microseconds since `created_at`. 0 means never.
     last_arrival_us: AtomicU64,
     /// When a long frame was last in transit, in microseconds since `created_at`. A frame is long
-    /// if its receiver, at either end of the connection, needs several reads for it.
+    /// if receiving it takes several reads. Frames in both directions count: the peer reports when
+    /// it is still receiving one.
     last_long_frame_us: AtomicU64,
 }
 

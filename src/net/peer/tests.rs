@@ -59,7 +59,8 @@ impl Authority {
         self.certificate.pem()
     }
 
-    /// The fingerprint of the authority's certificate, as a join invite carries it.
+    /// The fingerprint of the authority's certificate, which an invite to join the cluster
+    /// contains.
     fn fingerprint(&self) -> [u8; 32] {
         checksum::sha256(&[self.certificate.der()])
     }
@@ -95,7 +96,7 @@ impl Authority {
 
 /// Records what a node receives. The response to a request is its reversed body. The body `panic`
 /// makes the handler panic. The prefix `wait` blocks the handler on `release_gate`, and the prefix
-/// `late` makes it yield once.
+/// `late` makes the handler yield to other tasks once.
 struct RecordingInbox {
     messages: Mutex<Vec<(NodeId, Lane, Vec<u8>)>>,
     duplicate_nodes: Mutex<Vec<DuplicateNode>>,

@@ -23,8 +23,8 @@ pub enum SeenAddress {
 }
 
 impl SeenAddress {
-    /// Replaces a `Source` address with `listen_address`, which includes the port, if their IP
-    /// addresses are equal.
+    /// Returns `listen_address` if `self` is a `Source` with the same IP address, because
+    /// `listen_address` also has the port. Otherwise returns `self`.
     fn with_known_port(self, listen_address: Option<SocketAddr>) -> Self {
         match (self, listen_address) {
             (Self::Source(source_ip), Some(listen_address))
@@ -77,8 +77,8 @@ pub(super) struct SupersededError {
 }
 
 impl Shared {
-    /// Admits the given incarnation of a peer, unless a later incarnation is active. In that case,
-    /// reports the duplicate and fails. `seen_address` is the address of the given incarnation.
+    /// Admits the given incarnation of a peer. If a later incarnation is active, reports the
+    /// duplicate and fails instead. `seen_address` is the address of the given incarnation.
     pub(super) fn admit_incarnation(
         &self,
         peer: &Peer,

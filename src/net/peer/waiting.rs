@@ -4,8 +4,8 @@
 use crate::wire;
 use crate::wire::{EncodedMessage, Lane};
 
-/// The limit on queued frames per peer and lane (class of traffic). It is several times a node's
-/// limit on concurrent client requests.
+/// The limit on queued frames per peer and lane (class of traffic). The value is several times the
+/// number of client requests that a node runs concurrently.
 const PEER_QUEUE_FRAMES_MAX: usize = 8192;
 /// The limit on queued bytes per peer and lane. It equals eight frames of the maximum size, and is
 /// what a slow disk writes in one second. An empty queue also accepts a message that exceeds this

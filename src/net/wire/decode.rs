@@ -123,8 +123,8 @@ impl Decoder {
         }
     }
 
-    /// Validates the header bytes received so far. Returns how many header bytes are needed, in
-    /// total, for the next validation step.
+    /// Validates the header bytes received so far. Returns the header length that must be reached
+    /// before the next field can be validated.
     fn header_bytes_needed(&self) -> Result<usize, FrameError> {
         let received_header = self
             .header

@@ -1,6 +1,6 @@
 //! Defines the handshake messages, with which two nodes exchange protocol versions, features and
-//! the purpose of a connection. The layouts below never change, and give each field's byte offset
-//! and type. Later releases may append bytes, which earlier releases skip.
+//! the purpose of a connection. The table below gives each field's byte offset and type. These
+//! fields never change. Later releases may append bytes, which earlier releases skip.
 //!
 //! ```text
 //! Hello    0 u16 lowest version   2 u16 highest   4 u64 required features   12 u64 features

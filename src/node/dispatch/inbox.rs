@@ -26,8 +26,8 @@ use ringfort_proto::message::RaftResponseFrame;
 const GOSSIP_QUEUE_CAPACITY: usize = 256;
 
 /// Receives the messages from peers on all lanes. A lane is a separate channel for one kind of
-/// traffic, such as gossip. The inbox is created before the Raft group and the node. Until each of
-/// those is attached, the inbox refuses requests for it.
+/// traffic, such as gossip. The inbox is created before the Raft group and the node. It refuses
+/// Raft requests until `set_raft_group` is called, and node requests until `set_node` is called.
 pub struct NodeInbox {
     raft_group: OnceLock<Group>,
     node: OnceLock<Node>,
@@ -88,9 +88,9 @@ impl Inbox for NodeInbox {
                                 .await
                                 .into(),
                         );
-                        // Read the journals' synced positions only after the Raft group has
-                        // responded. The positions then cover everything that the response reports
-                        // as durable.
+                        // `durable_positions` tells the peer how far this node's journals are
+                        // synced. Read it only after the Raft group has responded, so that it
+                        // covers every log entry that the response acknowledges.
                         let durable_positions = self
                             .node
                             .get()

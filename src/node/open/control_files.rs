@@ -28,8 +28,8 @@ const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 /// Replaces a cluster member's control directory if it is damaged. At a first start, only removes
 /// any leftover backup copy of the control state.
 ///
-/// Call this before opening `journal/memory`, the file with the state of the check for lost writes.
-/// A replacement is recorded in that file.
+/// Call this before opening `journal/memory`, the file that tracks whether this node has lost data.
+/// This function records in that file that it replaced the directory.
 pub(super) fn prepare(
     data_dir: &DataDir,
     identity: &Identity,
@@ -80,8 +80,8 @@ pub(super) fn refuse_outdated_control_state(
         return Ok(());
     }
 
-    // `state` may only appear outdated, because Raft may not have applied its whole log yet. Check
-    // the state on disk too.
+    // `state` also looks outdated if Raft has not applied its whole log yet. To rule that out,
+    // check the state that is stored on disk.
     let control_dir = data_dir.subdir("control");
     let read_state_from_disk =
         || recover::read_state(&control_dir).map_err(NodeOpenError::ControlJournal);
@@ -119,8 +119,9 @@ pub(super) fn drop_disputed_buckets(
         return Ok(());
     };
 
-    // Each disaster recovery increments the generation. If the state's generation is still lower
-    // than the fork's, the new history was never stored, and no bucket id has changed.
+    // `Fork` records the switch to the new history, including that history's generation (each
+    // disaster recovery increments it). If `state` still has a lower generation, the new history
+    // was never stored. Then no bucket id has changed, and nothing needs to be dropped.
     if state.generation >= generation {
         let store = open_store()?;
         // Use a separate thread, because closing the store waits for the journal and must not block

@@ -3,9 +3,10 @@
 //! single table of the index is handled by the store, not here.
 //!
 //! A single-node cluster refuses to start, because no peer has the lost data (ADR 8). A member of a
-//! larger cluster continues if all its partitions have other owners. The member records the loss,
-//! renames the damaged files and salvages their intact parts. It then refills, which means that it
-//! copies the lost data back from its peers (see `cluster::durability`).
+//! larger cluster continues if each of its partitions also has a replica on another node. The
+//! member records the loss, renames the damaged files and salvages their intact parts. It then
+//! refills, which means that it copies the lost data back from its peers (see
+//! `cluster::durability`).
 //!
 //! If the node is killed midway, the next start finds the recorded loss and finishes the work.
 
@@ -162,9 +163,9 @@ pub(crate) fn open_store(
     Ok((store, recovery_report))
 }
 
-/// Closes (forgets) the gaps of every bucket that has another owner, because the refill restores
-/// that data. A gap is a range of keys that the index may have lost. Buckets that only this node
-/// owns keep their gaps.
+/// A gap is the store's record of a key range that the index may have lost. This function deletes
+/// the gaps of buckets that have a replica on another node, because the refill restores that data.
+/// Buckets without another replica keep their gaps.
 fn close_refillable_gaps(
     store: &DiskStore,
     state: &State,

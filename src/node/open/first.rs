@@ -13,7 +13,7 @@ use ringfort_proto::control::Command;
 use ringfort_proto::level::FormatLevel;
 use ringfort_store::identity::Identity;
 
-/// While a joining node waits for the control state, it logs the likely causes at this interval.
+/// How often a joining node warns that it is still waiting for the control state.
 const JOIN_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Proposes the Raft commands that initialize a new cluster, unless they have already been applied.
@@ -29,8 +29,8 @@ pub(super) async fn initialize_control_state(
     if let Some(format_level) = FormatLevel::of_release(release::own()).to_stored()
         && is_founding
     {
-        // The command is refused only if an older release began the first start and was
-        // interrupted. In that case, the module `migrate` raises the level later.
+        // Ignore a refusal. It occurs only if an older release began this node's first start and
+        // was interrupted. The module `migrate` then raises the level later.
         match raft_group
             .propose(Command::RaiseFormatLevel(format_level))
             .await

@@ -98,9 +98,9 @@ pub(super) fn finish_cluster_change(dir: &DataDir) -> Result<(), NodeOpenError> 
         install_staged_identity(dir, &staging_dir).map_err(io_error)?;
     }
 
-    // Remove the staged files before the abandoned identity file. In the reverse order, a crash
-    // could leave the join request's nonce behind. A clone of this data directory could then repeat
-    // the request and be admitted as this node.
+    // Remove the staged files before the abandoned identity file. In the reverse order, a crash in
+    // between would make the change look uncommitted, and the next start would keep the nonce. A
+    // clone of this data directory could then repeat the request and be admitted as this node.
     clear_dir(&staging_dir, |_| false).map_err(io_error)?;
     fs::remove_file(identity_dir.join(ABANDONED_IDENTITY_FILE))
         .and_then(|()| sync_dir(&identity_dir))
@@ -117,7 +117,8 @@ fn install_staged_identity(dir: &DataDir, staging_dir: &Path) -> io::Result<()> 
     // The rename that commits the change must be on disk before anything is removed.
     sync_dir(&identity_dir)?;
     for name in CLUSTER_DIRS {
-        // Keep `running.json`, because the supervisor process may be writing to it.
+        // Keep the status file `running.json`, because this node's supervisor process may be
+        // writing to it.
         clear_dir(&dir.subdir(name), |name| {
             name == ABANDONED_IDENTITY_FILE || name.starts_with("running.json")
         })?;
@@ -161,7 +162,7 @@ fn reason_to_stay(dir: &DataDir, current_identity: &Identity) -> Option<&'static
 
 /// Describes the first sign that the cluster has been used, if there is one.
 fn first_sign_of_use(state: &State) -> Option<&'static str> {
-    // Ids are never reused, so the id counters also reveal removed buckets and members.
+    // The id counters never decrease, so they reveal even buckets and members that were removed.
     let signs_of_use = [
         (state.generation > 0, "its settings were recovered"),
         (

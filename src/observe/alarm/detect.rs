@@ -19,8 +19,8 @@ const THROTTLING_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The cap on a single scheduling delay, so that a suspended process does not count as starved of
 /// CPU. A suspended process has one long delay, whereas a starved process has many.
 const SINGLE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// A disk is slow if the 99th percentile of its sync (fsync) durations exceeds this threshold. The
-/// threshold is four times the 99th percentile of a worn disk in a small machine.
+/// A disk is slow if the 99th percentile of its sync (fsync) durations exceeds this threshold. Even
+/// a worn disk in a small machine reaches only a quarter of the threshold.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(500);
 /// The minimum number of syncs in the last minute for a slow-disk alarm. With very few syncs, a
 /// single slow one would determine the percentile.
@@ -222,8 +222,8 @@ impl CpuThrottling {
             .back()
             .is_some_and(|(_, last_total_ms)| *last_total_ms > throttled_total_ms)
         {
-            // The counter has decreased, so it must belong to a different cgroup. Discard the old
-            // samples.
+            // One cgroup's total never decreases, so this total must come from a different cgroup.
+            // Discard the old samples.
             self.samples.clear();
         }
         if self.samples.back().is_none_or(|(sampled_at_ms, _)| {
@@ -288,8 +288,8 @@ pub struct PageFaults {
 
 impl PageFaults {
     /// Records the total number of faults. Returns the lowest rate (faults per second) among the
-    /// last `FAULT_INTERVALS_MIN` intervals, or 0 if there are too few samples. Using the lowest
-    /// rate ignores the short burst of faults while the program loads.
+    /// last `FAULT_INTERVALS_MIN` intervals, or 0 if there are too few samples. Taking the lowest
+    /// rate filters out short bursts, such as the faults while the program loads.
     pub fn observe(&mut self, now_ms: u64, fault_total: u64) -> u64 {
         if self.samples.back().is_none_or(|(sampled_at_ms, _)| {
             now_ms.saturating_sub(*sampled_at_ms) >= millis(FAULT_SAMPLE_INTERVAL)

@@ -133,7 +133,8 @@ fn page_and_advice(code: Code) -> (Page, &'static str) {
     }
 }
 
-/// The kind of resource that `page` lists. `None` unless each listed resource has a subpage.
+/// The kind of resource for which `page` has subpages, such as one subpage per bucket. `None` if it
+/// has no such subpages.
 fn subpage_kind(page: Page) -> Option<ResourceKind> {
     match page {
         DATA | QUEUES => Some(ResourceKind::Bucket),

@@ -322,7 +322,8 @@ fn sustained_page_faults_are_reported_and_a_burst_is_not() {
         let mut last_rate = 0;
         for (second, new_faults) in faults_per_second.iter().enumerate() {
             fault_total += new_faults;
-            // The check runs more often than samples are taken.
+            // Call `observe` four times a second, although `PageFaults` stores a sample only every
+            // two seconds.
             last_rate = (0..4)
                 .map(|quarter_second| {
                     faults.observe(second as u64 * 1000 + quarter_second * 250, fault_total)

@@ -29,7 +29,7 @@ impl RepeatCounter {
         self.0.last_repeat_ms.load(Ordering::Relaxed)
     }
 
-    /// Whether this is the last clone, so that nothing else can increment the count.
+    /// Whether this is the only remaining clone. If so, nothing else can increment the count.
     pub fn is_final(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }

@@ -9,8 +9,9 @@ use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::state::Run;
 
-/// A source's ordinary changes are reported at most once in this interval. Otherwise a source that
-/// runs every minute would fill the timeline (the history of events).
+/// A source's runs are reported at most once in this interval, unless a run changes unusually many
+/// rows. Without this limit, a source that runs every minute would fill the timeline (the history
+/// of events).
 const SOURCE_REPORT_INTERVAL_MS: u64 = 3_600_000;
 
 /// The events for the scheduled data changes between two versions of the cluster's metadata.
@@ -31,8 +32,8 @@ pub fn events_between(before: &State, after: &State) -> Vec<Event> {
 
 /// Describes the staged versions of documents that took effect between the two states.
 fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditRecord, String)>) {
-    // Each state records the time up to which the history of documents is final. A version takes
-    // effect when that time passes its start.
+    // `sealed_until_ms` is the time up to which the history of documents is final. A version counts
+    // as having taken effect once `sealed_until_ms` reaches the version's `from_ms`.
     let newly_effective_range = before.sections.documents.sealed_until_ms.saturating_add(1)
         ..=after.sections.documents.sealed_until_ms;
     if newly_effective_range.is_empty() {
@@ -109,9 +110,9 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
     }
 }
 
-/// Whether to create an event for a run. Row counts for adding, changing and removing are compared
-/// separately. A run is reported if one of its counts is more than three times that of every
-/// earlier run in the same hour. So the hour's first run with any change is always reported.
+/// Whether to create an event for a run. A run has three row counts: added, changed and removed. It
+/// is reported if any of them is more than three times the highest such count among the earlier
+/// runs of the same hour. So the hour's first run with any change is always reported.
 fn should_report(run: &Run, earlier_runs: &[Run]) -> bool {
     let row_counters: [fn(&Run) -> u64; 3] = [
         |run| run.counts.added,

@@ -1,6 +1,6 @@
 //! Decides when to log a change in another machine's presence: it went down, came back, or left as
-//! planned. A machine is logged as down only when the alarm `member_down` is raised. That avoids
-//! logging a machine that is merely slow, or that is starting at the same time as this machine.
+//! planned. A machine is logged as down only when the alarm `member_down` is raised. So nothing is
+//! logged for a machine that is merely slow, or that starts at the same time as this machine.
 
 use std::collections::BTreeMap;
 

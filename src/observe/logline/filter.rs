@@ -196,8 +196,8 @@ pub fn compile_regex(pattern: &str) -> Result<meta::Regex, SearchError> {
     })
 }
 
-/// Formats a record in two ways, one per line: as `ringfort logs` shows it, and as the web console
-/// does. A search therefore finds text that was copied from either display.
+/// Returns two lines: the record as `ringfort logs` shows it, and as the web console shows it. A
+/// search therefore finds text that was copied from either display.
 fn display_text(record: &LogRecord) -> String {
     let format_field = |(name, value)| format!(" {name}={value}");
 
@@ -207,8 +207,8 @@ fn display_text(record: &LogRecord) -> String {
     let fields = String::from_iter(record.fields.iter().map(format_field));
     let spans = record.spans.join(" › ");
     let console_text = match (record.fields.get("by"), record.fields.get("what")) {
-        // A record with these fields is an audit log entry. The console shows only its fields `actor`,
-        // `action` and `from_field`.
+        // A record with these fields is an audit log entry. The console shows only its fields `by`,
+        // `what` and `from`.
         (Some(actor), Some(action)) => {
             let from_field = record
                 .fields

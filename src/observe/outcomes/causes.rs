@@ -46,9 +46,9 @@ pub fn group_symptoms(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Sym
 
     let mut unmerged_groups: Vec<SymptomGroup> = Vec::new();
     while !symptoms.is_empty() {
-        // Start at the most informative symptom and follow its causes. Remove each cause from
-        // `symptoms`, so that a cycle cannot loop forever. For example, a worker may enqueue jobs
-        // into its own queue.
+        // Start at the most informative symptom and follow its causes. Causes can form a cycle, for
+        // example if a worker enqueues jobs into its own queue. Remove each cause from `symptoms`,
+        // so that the loop still ends.
         let mut chain = vec![symptoms.remove(0)];
         while let Some(index) = chain
             .first()
@@ -88,8 +88,8 @@ pub fn group_symptoms(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Sym
     groups
 }
 
-/// The index of the symptom that explains `effect` best. Prefers a fault, then the nearest onset,
-/// and then the most similar number of recent calls.
+/// The index of the symptom that explains `effect` best. Prefers a fault. Ties go to the symptom
+/// that is closest to `effect`, first in onset and then in number of recent calls.
 fn closest_cause(
     traffic: &Traffic,
     symptoms: &[Trend],
@@ -140,8 +140,8 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
         )
     });
 
-    // Drop the trends that have ended. Also drop those that merely restate a failure of the same
-    // calls: a rise in failures, or a fall in successes.
+    // Drop the trends that have ended. If some calls already have a `FAILS` fault, also drop the
+    // trends that merely restate it: a rise in their failures, or a fall in their successes.
     let mut trends = trends::find_trends(&traffic.counts);
     trends.retain(|trend| {
         let has_fault = symptoms.iter().any(|symptom| {
@@ -210,8 +210,8 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // An export that only writes to a bucket can cause missing keys there by failing. The reverse
-    // is impossible: the missing keys cannot make that export fail.
+    // Consider an export that writes to a bucket but never reads it. If the export fails, keys can
+    // be missing from the bucket. But missing keys cannot make that export fail.
     let is_miss = |trend: &Trend| trend.series.result_category() == ResultCategory::NotFound;
     if is_miss(effect)
         && dependencies
@@ -238,7 +238,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         // A failing queue worker affects the processing of jobs, but not their enqueuing.
         ResourceKind::Export => effect.series.activity != JOB_PUTS,
         ResourceKind::Server => true,
-        // A failed request affects the app only if the app sent it.
+        // A failed request to one of these components affects the app only if the app sent it.
         ResourceKind::Bucket | ResourceKind::Document | ResourceKind::Class => {
             cause.series.is_sent_by_app()
         }
@@ -268,8 +268,9 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // If the handler returns a 5xx response, only the app has a failure; the handler has none. To
-    // bridge that gap, treat the handler's dependencies as direct dependencies of the app.
+    // The app uses the handler, which uses other components. A 5xx response from the handler counts
+    // as a failure of the app, but not of the handler. The chain of symptoms would then break at
+    // the handler, so treat the handler's dependencies as direct dependencies of the app.
     let handler = ResourceKind::Export.named(HTTP_HANDLER_EXPORT);
     let is_dependency = dependencies
         .dependencies_of(&effect_component)
@@ -338,15 +339,15 @@ impl SymptomGroup {
         );
     }
 
-    /// The resources that may have caused these symptoms, if they were modified.
+    /// The resources whose modification could have caused these symptoms.
     pub fn suspected_resources(&self, dependencies: &Dependencies) -> Vec<Resource> {
         let series = &self.lead.series;
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
         let is_config_error = series.result == "server_unavailable"
             || ["401", "403", "407"].contains(&series.detail.as_str());
         if series.kind == SeriesKind::Server && is_config_error {
-            // The app's code sees neither the server's address nor its secret, so the app cannot be
-            // at fault.
+            // These errors point to the server's configured address or secret. The app's code sees
+            // neither, so the app cannot be at fault.
             suspects.remove(&Resource::APP);
         } else if self.lead.is_harmful() && !self.lead.is_access_refusal() {
             suspects.extend(
@@ -378,9 +379,9 @@ impl SymptomGroup {
             );
         }
 
-        // The server has rejected the content of a queue worker's request. That content may come
-        // from the export that enqueued the job, so suspect the configuration documents that this
-        // export reads.
+        // A status of 400 or 422 means that the server rejected a request's content. If a queue
+        // worker sent the request, the content may come from the job's producer (the export that
+        // enqueued the job). So suspect the configuration documents that the producer reads.
         if let Some(server) = series.component()
             && series.kind == SeriesKind::Server
             && ["400", "422"].contains(&series.detail.as_str())
@@ -445,8 +446,8 @@ impl SymptomGroup {
         let has_failing_requests = self
             .symptoms()
             .any(|trend| trend.change == FAILS && trend.series.is_client_request());
-        // The rate of background work also falls if an earlier processing stage changes its rate
-        // without failing.
+        // Background work (stage 2 or later) can also fall without any failure, because the rate of
+        // an earlier processing stage has changed.
         let is_downstream = lead_series.processing_stage() < other_series.processing_stage()
             && other_series.processing_stage() >= 2;
         if (has_failing_requests || is_downstream)

@@ -39,13 +39,14 @@ pub struct BlockingCondition {
 }
 
 /// A recent error in an app function, an external server, an import source or a task. It contains
-/// no data from devices.
+/// no data that client devices have sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecentError {
     /// The component that has failed, followed by the components that use it.
     pub resources: Vec<Resource>,
     pub reason: String,
-    /// How often the error has occurred since its last long pause.
+    /// The number of occurrences. It restarts after 15 minutes without the error. For an import
+    /// source or a task, it is 1 per reporting machine.
     pub count: u64,
     /// The seconds since the error last occurred.
     pub age_s: u64,
@@ -112,9 +113,9 @@ impl Dependencies {
             .any(|(dependent, dependency)| dependent == component || dependency == component)
     }
 
-    /// Returns `component` and all its direct and indirect dependencies. The search does not
-    /// continue past a queue (a resource of kind `Bucket`), because enqueuing a job does not wait
-    /// for the queue's worker.
+    /// Returns `component` and all its direct and indirect dependencies. The search stops at a
+    /// queue, because enqueuing a job does not wait for the queue's worker. In this graph, a queue
+    /// has the kind `Bucket`.
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
         let mut reachable = BTreeSet::new();
         let mut pending = vec![component];

@@ -25,11 +25,11 @@ const FAILED_ATTEMPTS_SHARE_MIN: f64 = 0.25;
 /// The minimum number of failures for a fault. Fewer suffice if most calls fail over several steps.
 /// That exception covers a task that seldom runs.
 const FAILURES_MIN: f64 = 5.0;
-/// A fault has ended once a streak of successes is long enough. The streak must have so many calls
-/// that this number of failures would have been expected among them.
+/// A fault has ended once this many failures were expected, but none occurred. For example, if 10 %
+/// of the calls were failing, the fault ends after 40 consecutive successes.
 const EXPECTED_FAILURES_TO_END: f64 = 4.0;
-/// A fault has ended if no calls were made for this long. For rare calls, the limit is three times
-/// their usual interval.
+/// A fault has ended if no calls were made for this long. If three times the usual interval between
+/// failures is longer, that limit applies instead.
 const PAUSE_S_MAX: u64 = 60;
 /// For client requests, a pause of this length always ends a fault, even if the requests are rare.
 const REQUEST_PAUSE_S_MAX: u64 = 300;
@@ -47,8 +47,8 @@ const SLOWDOWN_S_MIN: u64 = 50;
 /// The minimum number of slow steps for a slowdown to be certain (see [`Faults::certain`]). The
 /// baseline has up to ten times as many steps.
 const SLOW_STEPS_MIN: usize = 3;
-/// Calls without a baseline count as a possible fault if they take at least this long. They may
-/// explain why their callers time out.
+/// If calls have no baseline duration to compare with, they count as a possible fault when they
+/// take at least this long. Such slow calls may explain why their callers time out.
 const ALWAYS_SLOW_MS: f64 = 1000.0;
 
 #[derive(Debug, Default)]
@@ -131,8 +131,9 @@ fn find_failure(
     );
     periods.retain(|period| period.calls > 0.0);
 
-    // These requests never succeed, as with a wrong path or name. Consider only their latest burst.
-    // Otherwise occasional typos would add up to one long fault.
+    // Some client requests never succeed, for example those with a mistyped path or name. Consider
+    // only the latest burst of such requests. Otherwise occasional typos would add up to one long
+    // fault.
     if failing_series.is_client_request() && siblings.iter().all(|series| is_failure(series)) {
         let burst = periods
             .chunk_by(|newer, older| older.age_s <= newer.start_age_s() + REQUEST_PAUSE_S_MAX)
@@ -257,8 +258,8 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
 
     // Find the start of the run with a cumulative sum. A period's surplus is its failures minus the
     // failures expected at a quarter of the estimated share. Walk back in time and add up the
-    // surpluses. The sum grows within the fault and shrinks before it, so the run starts at the
-    // peak.
+    // surpluses. Faulty periods raise the sum, and the healthy periods before the fault lower it.
+    // So the run starts where the sum peaks.
     let mut surplus_sum = 0.0;
     let mut peak = (0.0, None);
     let mut last_good_age_s = periods.last()?.start_age_s() + DEFAULT_ONSET_UNCERTAINTY_S;
@@ -353,8 +354,8 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         format_duration(slow_mean_ms)
     );
 
-    // Exclude periods with failures from the baseline. Failed calls return quickly, so every
-    // recovery would look like a slowdown.
+    // Exclude periods with failures from the baseline. Failed calls return quickly and would lower
+    // the baseline, so every recovery would look like a slowdown.
     let baseline = earlier_periods
         .iter()
         .filter(|period| period.failed_share() < FAILED_SHARE_MIN)

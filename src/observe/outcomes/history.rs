@@ -106,8 +106,9 @@ impl Slots {
 }
 
 impl History {
-    /// Records the samples of one step. The step is recorded directly after the previous step if
-    /// the clock has jumped: either backwards, or forwards by more than the history covers.
+    /// Records the samples of one step. The clock may have jumped backwards, or forwards by more
+    /// than the history covers. In both cases, the jump is ignored, and `step` is treated as
+    /// directly following the previous step.
     pub fn record_step(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
         let [.., (steps_per_slot, slot_count)] = TIERS;
         let previous_step = std::mem::replace(&mut self.step, step);
@@ -325,8 +326,8 @@ impl MergedHistory {
             let covered_s = points.last().map_or(0, Point::start_age_s);
             let mut older_points = self.points_of_tier(means, tier, 1);
             older_points.retain(|point| point.start_age_s() > covered_s);
-            // If the finer tier covers only part of a coarse slot, replace those fine points with
-            // the coarse slot. Otherwise the samples in the rest of that slot would be lost.
+            // The oldest fine points may cover only part of a coarse slot. Replace them with that
+            // whole slot, so that the samples in the rest of the slot are not lost.
             if let [newest_coarse_point, _, ..] = older_points.as_slice() {
                 points.retain(|point| point.age_s < newest_coarse_point.age_s);
                 points.extend(older_points);

@@ -1,4 +1,5 @@
-//! The kinds of component that a series of outcomes can be about.
+//! Request outcomes (successes and errors) are counted in time series. This module defines the
+//! kinds of component, such as a bucket or a queue, that a series can belong to.
 
 use std::fmt;
 
@@ -6,11 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_proto::resource::ResourceKind;
 
-/// The kind of component that a series is about. It is stored and sent as its [name](Self::name).
+/// The kind of component whose requests a series counts. A kind is serialized as its
+/// [name](Self::name).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(from = "String", into = "&'static str")]
 pub enum SeriesKind {
-    /// The series is about no single component.
+    /// The series does not belong to one specific component.
     #[default]
     None,
     Bucket,
@@ -63,7 +65,8 @@ impl SeriesKind {
         known_kind.unwrap_or(Self::Unknown)
     }
 
-    /// Returns the kind under which audit entries and alarms name the same component.
+    /// Converts to the `ResourceKind` that audit entries and alarms use for such a component.
+    /// Queues and registers are stored as buckets, so both map to `Bucket`.
     pub fn resource_kind(self) -> Option<ResourceKind> {
         match self {
             Self::None | Self::Unknown => None,
@@ -77,7 +80,7 @@ impl SeriesKind {
         }
     }
 
-    /// Whether the series counts calls of the deployed app's code, or calls that this code makes.
+    /// Whether the series counts the deployed app's incoming or outgoing calls.
     pub fn belongs_to_app(self) -> bool {
         matches!(self, Self::Export | Self::Server)
     }

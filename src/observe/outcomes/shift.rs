@@ -34,8 +34,9 @@ const G_TEST_PERIODIC_MIN: f64 = 12.0;
 /// The maximum number of points before a shift that form its baseline.
 const BASELINE_POINTS_MAX: usize = 30;
 
-/// A shift eventually becomes the new normal, and is no longer reported. That happens when its
-/// duration exceeds this multiple of the series' time in use before the shift.
+/// A shift eventually becomes the new normal, and is no longer reported. That happens once it has
+/// lasted this many times as long as the series was in use before the shift. For example, a shift
+/// after one day of use is reported for five days.
 const NEW_NORMAL_FACTOR: u64 = 5;
 
 /// One resolution at which a series is examined. Several are needed, because rare events are
@@ -266,7 +267,8 @@ impl ShiftDetector<'_> {
         } = *shift;
         let step_count = (age_s / STEP_S) as f64;
         match (direction, self.measure) {
-            // The standard deviation of a count of independent events is its square root.
+            // Require a fall of at least four standard deviations. For independent events, the
+            // standard deviation is the square root of the expected count.
             (Direction::Down, Measure::Count) => {
                 mean_after <= FALL_FACTOR_MAX * mean_before
                     && (mean_before - mean_after) * step_count
@@ -295,8 +297,8 @@ impl ShiftDetector<'_> {
                 || in_use_before_s >= HOUR_S.min(history_before_s / 4))
     }
 
-    /// Whether the series is still at its new value. Coarse points lag, so check the finest tier:
-    /// both the last minute and the last half hour.
+    /// Whether the series is still at its new value. Points of the coarse tiers show a recovery
+    /// late, so this checks the last minute and the last half hour of tier 0.
     fn is_ongoing(&self, shift: &Shift) -> bool {
         let latest_points = self.history.points_of_tier(self.means, 0, 1);
         [6, latest_points.len()]
@@ -321,9 +323,10 @@ impl ShiftDetector<'_> {
         let hourly_points = self.points(2, 1);
         let is_yesterday_comparable = points_around(&five_minute_points, DAY_S + shift.age_s)
             .any(|point| shift.resembles_baseline(point));
-        // Days before yesterday have only hourly slots, where a short pause is barely visible. Such
-        // slots are weak evidence that the shift recurs. Accept them only if yesterday's traffic is
-        // not comparable, for example because yesterday was a Sunday.
+        // Days before yesterday have only hourly slots, in which a short shift appears as a small
+        // change. With `slot_s = HOUR_S`, `recurs_in` accepts such a small change as a recurrence.
+        // That is weak evidence, so allow it only if yesterday's traffic is not comparable, for
+        // example because yesterday was a Sunday.
         let slot_s = if is_yesterday_comparable {
             FIVE_MINUTES_S
         } else {
@@ -348,8 +351,9 @@ impl ShiftDetector<'_> {
         const HOURS_PER_WEEK: usize = 7 * 24;
         let hourly_points = self.points(2, 1);
 
-        // The window that should have the lower mean spans 26 hours, and the other 24. A nightly
-        // job at the edge of a window can then hide a shift, but cannot fake one.
+        // A nightly job near the edge of a 24-hour window could fall into only one of the two
+        // windows, and look like a shift. So the window that should have the lower mean gets an
+        // extra hour at each end. The job can then hide a shift, but cannot cause a false one.
         let (recent_hours, earlier_hours) = if direction == Direction::Down {
             (0..26, 1..25)
         } else {
@@ -440,8 +444,8 @@ impl Shift {
             return false;
         };
 
-        // Require a long window, so that a normal gap between rare events does not count as an
-        // earlier stop.
+        // Average over a long window. In a short window, a normal gap between rare events would
+        // look as if the series had stopped before.
         let window_s = (self.age_s / 2).min(self.baseline_s);
         let window_len = usize::try_from(window_s.div_ceil(span_s))
             .unwrap_or(usize::MAX)

@@ -43,8 +43,9 @@ pub fn find_trends(history: &MergedHistory) -> Vec<Trend> {
         .collect();
     trends.extend(trends_across_callers(history, &trends));
 
-    // Report a new successful series only if another series with the same activity and component
-    // has fallen. That happens, for example, when redirects get a new target.
+    // Report a new series of successes only if another series with the same activity and component
+    // has fallen. For example, when redirects get a new target, the old target's series falls and
+    // the new target's series begins.
     let fallen_series: Vec<Series> = trends
         .iter()
         .filter(|trend| trend.is_fall())
@@ -93,7 +94,8 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
         in_use_s,
     };
     // For a backlog, the whole history is a valid baseline, including the zeros before its first
-    // item. For a request result, the baseline begins with the first request.
+    // item. For other series, the baseline begins with the first such request, whatever its result
+    // was.
     let baseline_limit_s = if category == ResultCategory::Backlog {
         history.covered_s()
     } else {
@@ -229,7 +231,8 @@ fn find_flood(
     all_results_means: &SlotMeans,
 ) -> Option<Trend> {
     let (share_min, count_min) = match series.result_category() {
-        // Some clients try to create a key before each update. Half of their writes normally fail.
+        // Some clients try a create-if-absent write before each update. That write fails for an
+        // existing key, so a failure share of one half is normal for them.
         ResultCategory::Failed if series.result == "condition_failed" => (0.6, FLOOD_FAILURES_MIN),
         ResultCategory::Failed => (0.45, FLOOD_FAILURES_MIN),
         // Report only misses that began in the last day. Older misses count as normal polling for

@@ -12,14 +12,14 @@ const STEP_MS: u64 = 5_000;
 /// Refusals must occur in at least this many steps to raise an alarm. A shorter burst, such as
 /// after the loss of a machine, needs no action by an operator.
 const STEPS_MIN: usize = 3;
-/// An alarm ends after this long without a refusal. That is long enough, because devices retry
-/// within seconds.
+/// An alarm ends after this long without a refusal. Devices retry within seconds, so a lasting
+/// problem would cause another refusal within this time.
 const CLEAR_AFTER_MS: u64 = 15_000;
 /// The minimum number of refused requests in the window for an alarm. One device that retries every
 /// few seconds causes this many.
 const REFUSED_REQUESTS_MIN: u64 = 20;
-/// The minimum number of refused tokens in the window for an alarm. Four broken devices that retry
-/// every second stay below it, with 240.
+/// An alarm about tokens needs at least this many token refusals in the window. Four broken devices
+/// that retry every second cause only 240, so they raise no alarm.
 const REFUSED_TOKENS_MIN: u64 = 300;
 /// The share of refused requests that raises an alarm if the cluster is at fault.
 const CLUSTER_FAULT_PERCENT: u64 = 5;

@@ -26,8 +26,8 @@ pub enum Impact {
 #[derive(Debug, Clone, Copy)]
 pub struct ActionEffects {
     pub impact: Impact,
-    /// Whether the action can delete data or revoke access. False for removing a node, which the
-    /// support bundle's report lists separately.
+    /// Whether the action can delete data or revoke access. False for the removal of a node,
+    /// because the diagnostic report for support lists node removals separately.
     pub is_destructive: bool,
     /// The events that the action causes directly.
     caused_events: &'static [Kind],
@@ -113,8 +113,8 @@ pub fn find_implicated_resource(
     code: Option<Code>,
 ) -> Option<Resource> {
     let action = change.action?;
-    // An action that alters nothing cannot cause a problem. Blocking or unblocking a device cannot
-    // cause an alarm.
+    // An action that changes no existing resource cannot cause a problem. Blocking or unblocking a
+    // device cannot cause an alarm.
     if !ActionEffects::of(action).alters_existing()
         || (code.is_some() && matches!(action, Action::Block | Action::Unblock))
     {
@@ -131,9 +131,9 @@ pub fn find_implicated_resource(
         code != Some(Code::AccessRefused) || changes_access
     };
 
-    // The app (JavaScript code that runs in the cluster) can call external servers. A change to
-    // such a server's address lists both the server and the app as resources, but affects only the
-    // calls to that server.
+    // The app (JavaScript code that runs in the cluster) can call external servers. If such a
+    // server's address changes, `change.resources` lists both the server and the app. Consider only
+    // the server, because the change affects only the calls to it.
     let server_resource = change
         .resources
         .iter()

@@ -18,8 +18,9 @@
 //!
 //! The parentheses give sizes in bytes. Numbers are little-endian. `by` (the author), `from` (the
 //! address) and `what` (the description) are strings, each preceded by its length in 8 bytes. A
-//! missing address is an empty string. The hash does not cover the [`AuditRecord`], so that older
-//! releases can still verify the chain, and earlier exports stay valid.
+//! missing address is an empty string. The hash does not cover the entry's machine-readable
+//! [`AuditRecord`], which older releases lack. Those releases can thus still verify the chain, and
+//! earlier exports of the log stay valid.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -101,8 +102,8 @@ pub struct AuditEntry {
     pub outcome: AuditOutcome,
     /// The chain hash, which covers this entry and all before it.
     pub hash: [u8; 32],
-    /// The machine-readable form of the description. It is stored separately, because the stored
-    /// format of an entry cannot be extended; see [`AuditLog::records`].
+    /// The machine-readable form of the description. It is stored apart from the entry, because the
+    /// stored format of an entry cannot be extended; see [`AuditLog::records`].
     #[serde(skip)]
     pub record: AuditRecord,
     /// Whether [`migrate`] derived `record` from the description, because the entry was written

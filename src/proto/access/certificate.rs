@@ -10,8 +10,9 @@ use ringfort_base::id::{ClusterId, NodeId};
 
 /// The name suffix of a peer certificate, which a node uses to authenticate to other nodes.
 ///
-/// A server certificate for devices cannot be used as a peer certificate. If it has a name with
-/// this suffix, it always has other names too. It is also not valid for client authentication.
+/// The server certificate that a node presents to devices cannot pass as a peer certificate. A peer
+/// certificate has exactly one name, but a server certificate with this suffix always has other
+/// names too. In addition, a server certificate is not valid for client authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 
 /// The only name in a node's peer certificate: `n7.<cluster>.peer.ringfort`.

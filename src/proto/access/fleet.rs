@@ -23,7 +23,7 @@ pub const PATTERNS_MAX: usize = 16;
 pub const RATE_DEFAULT: u32 = 100;
 pub const RATE_MAX: u32 = 1_000_000;
 /// The default write quota in bytes per hour, for each device on each machine. The fleet setting
-/// for this quota is called `limiter`.
+/// for this quota is called `volume`.
 pub const WRITE_QUOTA_DEFAULT: u64 = 64 * 1024 * 1024;
 /// The smallest allowed write quota. It must be enough to write one value of the maximum size.
 const WRITE_QUOTA_MIN: u64 = 1024 * 1024;
@@ -46,8 +46,8 @@ pub enum PublicKey {
 /// prefix shared by all devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pattern {
-    /// The bucket and the key prefix before `{id}`. In a pattern without `{id}`, this is
-    /// everything.
+    /// The bucket and the key prefix before `{id}`. If there is no `{id}`, this field holds the
+    /// whole pattern.
     before_id: Area,
     /// The text after `{id}`, which is empty or starts with a slash. `None` if there is no `{id}`.
     after_id: Option<String>,
@@ -81,7 +81,7 @@ pub struct Device {
     /// The names of the sites where the token is valid, or `None` for all sites. A site is a
     /// cluster, and is named by its `site_name` setting.
     pub sites: Option<Vec<String>>,
-    /// The index of the token's signing key among the public keys of `definition`.
+    /// The index in `definition.public_keys` of the key that verified the token.
     pub key_index: usize,
     /// The fleet's definition as it was when the token was checked.
     pub definition: Arc<FleetDefinition>,
@@ -351,8 +351,9 @@ impl Device {
             .any(|pattern| pattern.covers(&self.id, bucket, target))
     }
 
-    /// Whether the device keeps its access under the fleet's `current` definition. That definition
-    /// must still contain the token's signing key and all of the device's patterns.
+    /// Whether the device keeps its access under the fleet's `current` definition. `current` must
+    /// still contain the public key that verified the token, and every pattern of
+    /// `self.definition`.
     pub fn is_still_authorized_by(&self, current: &Arc<FleetDefinition>) -> bool {
         let original = &self.definition;
         let has_all =
@@ -455,8 +456,8 @@ impl WriteQuotaLimiter {
         self.scaled_bytes = scaled_bytes_max.min(self.scaled_bytes + u128::from(bytes) * HOUR_MS);
     }
 
-    /// Checks whether `bytes` would all be admitted if they were written in small pieces. If not,
-    /// returns the seconds to wait.
+    /// Checks whether all `bytes` fit into the remaining quota, without counting them. If they do
+    /// not fit, returns the seconds to wait.
     pub fn check_fits(mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
         // Admitting 0 bytes only drains the leaky bucket.
         let _admit_result = self.admit(0, bytes_per_hour, now_ms);

@@ -10,7 +10,7 @@ use crate::kv::key;
 use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 
 /// The maximum total size of a token's areas. It is enough for one bucket with the longest key
-/// prefix. It is limited because all tokens are stored in the cluster's replicated metadata.
+/// prefix. A limit is needed because all tokens are stored in the cluster's replicated metadata.
 const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
 /// Prefixes that mark an area as a document or a sink instead of a bucket. An older release reads
@@ -212,9 +212,9 @@ impl From<Vec<Scope>> for Rights {
 
 /// One element of the serialized form of [`Rights`]. Variants are appended, never reordered.
 ///
-/// Releases without areas stored a list of `Scope`, so their scopes keep the same variant numbers
-/// here. Such a release fails to decode a token that has areas. That is intended: ignoring the
-/// areas would grant access to all data.
+/// Releases from before areas existed store a list of `Scope`. The scopes that they know therefore
+/// have the same variant numbers here as in `Scope`. Such a release fails to decode a token that
+/// has areas. That is intended: ignoring the areas would grant access to all data.
 #[derive(Serialize, Deserialize)]
 enum Right {
     DeviceRead,

@@ -2,8 +2,9 @@
 //! those, the wait doubles with each failure, up to a cap. Nobody is locked out for longer than the
 //! cap. A period without failures resets the count.
 //!
-//! An attempt counts as a failure before it runs, so that an attacker gains nothing from parallel
-//! attempts. The caller refunds the attempt if it succeeds or never runs.
+//! An attempt counts as a failure before it runs. Otherwise an attacker could start many attempts
+//! in parallel before the first failure is counted. If the attempt succeeds or never runs, the
+//! caller takes the failure back with `refund_attempt`.
 //!
 //! Attempts are counted per [`ThrottleKey`]. Times are in milliseconds on a monotonic clock that
 //! the caller chooses.
@@ -13,8 +14,8 @@ use std::collections::BTreeMap;
 #[cfg(test)]
 mod tests;
 
-/// Identifies whose attempts are counted. It is a keyed hash whose secret only this process knows.
-/// An attacker therefore cannot craft a collision with somebody else's throttle key.
+/// Identifies whose attempts are counted. It is a hash, keyed with a secret that only this process
+/// knows. An attacker therefore cannot craft a collision with somebody else's throttle key.
 pub type ThrottleKey = [u8; 16];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -30,9 +30,9 @@ use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::BucketId;
 
 /// The number of calls that a row collects before they move to the archive. A lower number would
-/// rewrite the archive too often, and a higher one would make the row too large. A row retains its
-/// last 16 calls regardless of age. This limit is higher, so that a rarely called object needs no
-/// archive.
+/// rewrite the archive too often, and a higher one would make the row too large. The number exceeds
+/// 16, because a row retains its last 16 calls regardless of age. A rarely called object thus stays
+/// below the number, and needs no archive.
 pub const ROW_CALLS_MAX: usize = 20;
 const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";
@@ -43,8 +43,8 @@ pub fn archives_bucket(objects_bucket: BucketId) -> String {
     format!("~once.{}", objects_bucket.0)
 }
 
-/// Returns the key of a row's archive. Returns `None` if the object's id has the maximum length, in
-/// which case the row holds all calls itself.
+/// Returns the key of a row's archive. Returns `None` if the object's id has the maximum key
+/// length, which leaves no room for the partition byte. The row then holds all calls itself.
 pub fn archive_key(row_key: &IndexKey) -> Option<Key> {
     Key::new([row_key.user_key(), &[row_key.partition().0]].concat()).ok()
 }
@@ -113,7 +113,7 @@ impl Archive {
     }
 
     /// Searches the archive for a `once` key that is not in the row. If an earlier call had this
-    /// key, returns whether the two arguments match, and the earlier call's result.
+    /// key, returns whether that call had the same argument, and that call's result.
     pub fn find(
         &self,
         row: &ObjectRow,
@@ -147,8 +147,8 @@ impl Archive {
         Ok(Some((repeat_kind, result)))
     }
 
-    /// Decides what to do with the archive after a commit. `row` must have been written after this
-    /// archive was read.
+    /// Decides what to do with the archive after a commit. The caller must have read this archive
+    /// before it committed `row`.
     pub fn plan_maintenance(
         &self,
         row: &ObjectRow,

@@ -12,7 +12,8 @@ pub struct ObjectCall {
     pub class: String,
     pub id: String,
     pub trigger: Trigger,
-    /// A number that identifies the calling device or, for a timer, the object.
+    /// Identifies the device that makes the call. For a timer run, it identifies the object
+    /// instead.
     pub sender_id: Option<u64>,
     /// The caller and argument to which the call's `once` (idempotency) key is bound. This field is
     /// not serialized. Its value is sent separately, in [`crate::message::Request::ScopedCall`].

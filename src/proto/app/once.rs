@@ -119,8 +119,9 @@ impl OnceKey {
         let hash = checksum::sha256_16(&[&caller_hash, unscoped_form.as_bytes()]);
         let key_part = format!("#{}", codec::base64url(hash.split_at(12).0));
         // When a queue job calls an object, the job's id is the `once` key, and is stored unscoped.
-        // Another caller must not get the job's result by sending that id. So a key that parses as
-        // a job id never matches the unscoped form.
+        // An unscoped key matches any caller, so another caller could get the job's result by
+        // sending that id. To prevent this, a scoped key that parses as a job id gets no unscoped
+        // form.
         let unscoped_form = JobId::parse(once_key).is_none().then_some(unscoped_form);
         Self {
             key_part_len: key_part.len(),

@@ -7,9 +7,10 @@
 //!
 //! The delivery is conditional: the target key's timestamp must be older than the put's commit
 //! timestamp. If this condition fails, which is unusual, there are two cases:
-//! - The put is superseded if an earlier method call or timer run committed it, and another writer
-//!   has changed the key since. An earlier put from the same outbox does not count as another
-//!   writer: its value may carry the timestamp of a delayed delivery.
+//! - The put is superseded (obsolete) if it is left over from an earlier method call or timer run,
+//!   and another writer has changed the key since. An earlier put from the same outbox does not
+//!   count as another writer. That put may have been delivered late, so its value can have a newer
+//!   timestamp although it is older.
 //! - In all other cases, the key's timestamp proves nothing: it may be from the same millisecond as
 //!   the commit, or from a wrong clock. The delivering node reads the key, and checks that the
 //!   object's row is unchanged. This check proves that no later put of the object wrote the key.

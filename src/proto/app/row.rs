@@ -24,9 +24,9 @@ const ALARM_FAILURES_MIN: u32 = 4;
 /// than [`DEDUP_WINDOW_MS`] and fit into [`DEDUP_BYTES_MAX`].
 const DEDUP_CALLS_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
-/// A call's age is the sum of the gaps between consecutive calls, from that call until now. Each
-/// gap is capped at this value. Without the cap, an outage, a restore or a clock jump would expire
-/// the very calls that are about to be retried.
+/// The most that one gap between consecutive calls adds to a call's age. The age is the sum of all
+/// gaps from that call until now. Without the cap, an outage, a restore or a clock jump would
+/// expire the very calls that are about to be retried.
 const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
 const DEDUP_BYTES_MAX: usize = 64 << 10;
 const DEDUP_CALL_OVERHEAD_BYTES: usize = 40;
@@ -37,8 +37,9 @@ const DEDUP_AFTER_REMOVAL_MS: u64 = 24 * 3_600_000;
 const DELIVERY_GRACE_MS: u64 = 5_000;
 const FIRST_BACKOFF_MS: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 10 * 60_000;
-/// The longest back-off after a failed delivery. It is short because a delivery also fails while
-/// the target queue's job group is full. Only a retry can detect that the group has room again.
+/// The longest back-off after a failed delivery. It is short because the cause may be harmless: a
+/// job cannot be enqueued while its group in the target queue is full. Only a retry can detect that
+/// the group has room again.
 const DELIVERY_BACKOFF_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
@@ -49,7 +50,7 @@ pub type Json = Box<RawValue>;
 #[serde(deny_unknown_fields)]
 pub struct ObjectRow {
     /// When the row is next *due*: a node must then run its timer, deliver its puts or expire its
-    /// calls. See [`crate::due_at_ms`].
+    /// calls. See [`crate::due`].
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "due")]
     pub due_at_ms: Option<u64>,
@@ -116,7 +117,7 @@ pub enum Value {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompletedCall {
-    /// The idempotency key, in the stored form that [`super::once_key`] describes.
+    /// The idempotency key, in the stored form that [`super::once`] describes.
     #[serde(rename = "once")]
     pub once_key: String,
     /// When the call completed, in milliseconds since 1970.
@@ -258,8 +259,8 @@ impl ObjectRow {
                     .completed_at_ms
                     .saturating_add(DEDUP_AFTER_REMOVAL_MS),
             ),
-            // An expired archive is deleted right after this row is written. The time returned here
-            // schedules a retry, in case that deletion fails.
+            // If the archive has already expired, it is deleted right after this row is written.
+            // The `max` then schedules a retry, in case that deletion fails.
             (None, Some(archive)) => Some(
                 archive
                     .newest_call_ms
@@ -270,7 +271,8 @@ impl ObjectRow {
         }
     }
 
-    /// Drops the expired `once` calls, and recomputes `due_at_ms` and the [`REPEATED_FAILURE_ALARM`] alarm.
+    /// Drops the expired `once` calls, recomputes `due_at_ms`, and raises or clears
+    /// [`REPEATED_FAILURE_ALARM`].
     pub(super) fn prune_and_reschedule(&mut self, now_ms: u64, delivery_retry_ms: Option<u64>) {
         let mut retention = DedupRetention::new(self, now_ms);
         self.completed_calls.reverse();

@@ -100,8 +100,8 @@ impl CallCounts {
         self.blames_one_device() && self.senders != self.failure_senders
     }
 
-    /// Returns why this version counts as failing, or `None` if it does not. It must also be worse
-    /// than the previous version, whose counts are in `previous`.
+    /// Returns why this version counts as failing, or `None` if it does not. A version counts as
+    /// failing only if it is worse than the previous version, whose counts are in `previous`.
     pub fn failure_reason(&self, previous: &Self) -> Option<String> {
         let Self {
             calls,
@@ -135,8 +135,8 @@ impl CallCounts {
             || 2 * product(calls - failures, previous.calls)
                 < product(previous.calls - previous.failures, calls);
         let is_failing = failures >= FAILURES_MIN && failures * CALLS_PER_TOLERATED_FAILURE > calls;
-        // The message says "own code" because `failures` excludes calls whose HTTP handler merely
-        // propagated an error from an object's method or an external server.
+        // The message says "own code" because `failures` excludes propagated errors: those that an
+        // HTTP handler only passed on from an app object's method or from an external server.
         (is_failing && is_worse)
             .then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }

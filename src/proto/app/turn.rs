@@ -13,8 +13,8 @@
 //!    [`ObjectChange`].
 //! 3. Write state, timer and puts as one row, conditional on the ETag. After a conflict, begin
 //!    again.
-//! 4. Deliver the puts, respond, and remove the puts from the row. If this node crashes before
-//!    that, the row becomes due for a retry, and a timer on another node delivers the puts.
+//! 4. Deliver the puts, respond, and remove the puts from the row. If this node crashes before the
+//!    removal, the row becomes due for a retry, and a timer on another node delivers the puts.
 //! 5. If the row has collected enough idempotency (`once`) keys, move them to the object's
 //!    [`archive`](super::archive).
 //!
@@ -23,11 +23,11 @@
 //! confirm the copy before the response is sent.
 //!
 //! Puts that cannot be delivered stay in the row, as its *backlog*. The object then refuses only
-//! calls whose puts would wait behind the backlog. It accepts other calls, because they may be
-//! needed to unblock the delivery.
+//! calls whose puts would wait behind the backlog or make it too large. It accepts other calls,
+//! because they may be needed to unblock the delivery.
 //!
-//! The driver may give up at any step. The call may then have taken effect only if a write
-//! succeeded or had an unknown outcome.
+//! The driver may give up at any step. The call has then had no effect, unless a write succeeded or
+//! had an unknown outcome.
 
 use std::collections::BTreeSet;
 
@@ -90,8 +90,8 @@ pub struct ObjectChange {
 #[derive(Debug)]
 pub enum TurnStep {
     Read,
-    /// Read the row, to confirm that the local copy was current. The response was computed from
-    /// that copy.
+    /// The response was computed from the local copy of the row. Read the row to confirm that this
+    /// copy was current.
     ConfirmRow,
     /// Read the object's archive. [`Turn::row`] holds the expected ETag of the archive. If one
     /// replica has that ETag, no quorum read is needed.
@@ -198,9 +198,9 @@ impl Turn {
         }
     }
 
-    /// Sets the queue job that makes this call. A job's call may add puts despite a backlog. The
-    /// backlog may be waiting for room in the job's own queue group, and the job must finish to
-    /// free that room.
+    /// Sets the queue job that makes this call. A job's call may add puts despite a backlog, to
+    /// avoid a deadlock. The backlog may be waiting for room in the job's own queue group, and that
+    /// room becomes free only when the job finishes.
     #[must_use]
     pub fn with_calling_job(self, calling_job: Option<RunningJob>) -> Self {
         Self {
@@ -340,7 +340,8 @@ impl Turn {
     /// run a job twice.
     ///
     /// A delivered put stays in the row while a later put to the same key is undelivered. The later
-    /// delivery needs it to recognize the earlier put's value; see [`super::put_order`].
+    /// put's delivery needs the earlier put, to tell that put's value from another writer's; see
+    /// [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.outbox.iter().enumerate();
         let undelivered_puts: Vec<_> = puts
@@ -367,10 +368,10 @@ impl Turn {
         self.is_dirty |= !removable_indexes.is_empty();
     }
 
-    /// Sets how long to wait for a restore before the delivery is retried. A bucket refuses writes
-    /// while it is being restored. Pass `Some` only if all remaining puts are for such buckets. The
-    /// wait does not count as a failure of the object, and calls may add more puts meanwhile. Call
-    /// this before [`Self::on_delivered`].
+    /// Sets the delay before the next delivery attempt while a restore blocks the puts. A bucket
+    /// refuses writes while it is being restored. Pass `Some` only if all remaining puts are for
+    /// such buckets. The wait does not count as a failure of the object, and calls may add more
+    /// puts meanwhile. Call this before [`Self::on_delivered`].
     pub fn set_restore_delay(&mut self, delay_ms: Option<u64>) {
         self.restore_delay_ms = delay_ms;
     }
@@ -454,8 +455,9 @@ impl Turn {
         })
     }
 
-    /// Returns the step that runs the method. Finishes the turn instead if the call is a repeat, no
-    /// timer is due, or the method cannot run.
+    /// Returns the step that runs the method, or first the step that reads the archive if needed.
+    /// Finishes the turn instead if the call is a repeat, no timer is due, or the method cannot
+    /// run.
     fn run_or_finish(&mut self, now_ms: u64) -> TurnStep {
         if self.archive.is_none() && self.needs_archive() {
             return TurnStep::ReadArchive;
@@ -601,14 +603,15 @@ impl Turn {
 
         match &self.calling_job {
             Some(job) if is_from_target_queue(job) && backlog_bytes <= BACKLOG_BYTES_MAX => Ok(()),
-            // The job might wait forever for its own queue to drain, so report the refusal as the
-            // job's own failure.
+            // The backlog is full and waits for this job's own queue to drain, so the job might
+            // wait forever. Report the refusal as a failure of the job instead.
             Some(job) if is_from_target_queue(job) => Err(Refusal::MethodThrew(
                 "the jobs of this queue enqueue more jobs into it than the object can keep"
                     .to_owned(),
             )),
-            // Other callers may fill only half of the limit. The rest is reserved for jobs of the
-            // backlog's target queues, because those jobs must finish before the backlog can drain.
+            // Jobs of other queues may fill only half of the limit, and so may other callers during
+            // a restore. The rest is reserved for jobs of the backlog's target queues, because
+            // those jobs must finish before the backlog can drain.
             Some(_) if backlog_bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
             None if backlog_bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_delay_ms.is_some() => {
                 Ok(())
@@ -732,8 +735,9 @@ impl Turn {
         let previous_due_ms = self.row.due_at_ms;
         self.row.prune_and_reschedule(now_ms, self.restore_delay_ms);
 
-        // Do not move the due time later. Frequent calls would otherwise keep postponing the timer
-        // that raises the alarm about undelivered puts.
+        // While there is a backlog, only a timer turn may move the due time later. Only timer turns
+        // count delivery failures, so frequent calls could otherwise postpone the alarm about
+        // undelivered puts forever.
         if let Some(due) = previous_due_ms
             && self.delivery_error.is_some()
             && self.trigger != Trigger::Timer
@@ -759,9 +763,9 @@ impl Turn {
 }
 
 /// Derives each job's idempotency key from `origin`, which must uniquely identify the turn. If the
-/// turn is repeated after a restore, its jobs thus get the same ids. The job's content is hashed
-/// too, so that a different job gets a different id. Workers drop jobs with an id that they have
-/// already seen.
+/// turn is repeated after a restore, its jobs thus get the same ids. Workers drop a job whose id
+/// they have already seen. The job's content is therefore hashed too, so that a job with different
+/// content is not dropped.
 pub fn derive_job_keys(puts: &mut [Put], origin: &str) {
     for (index, put) in puts
         .iter_mut()

@@ -23,11 +23,11 @@ use crate::sink_id::SinkId;
 use ringfort_base::id::{BucketId, PartitionId};
 
 /// How long a node waits before it sends the entries of a partition that it has taken over.
-/// Meanwhile the former sender stops and saves its progress.
+/// Meanwhile the former leader stops and saves its progress.
 pub const TAKEOVER_DELAY_MS: u64 = 2000;
-/// How long a partition is skipped after one of its entries could not be sent. Sometimes no entry
-/// of a bucket can be sent. This delay is long enough for the sender to try, and then skip, every
-/// partition of that bucket.
+/// How long a partition is skipped after one of its entries could not be sent. If no entry of a
+/// bucket can be sent, the sender tries and skips each of the bucket's partitions in turn. The
+/// delay is long enough to get through all of them before the first is tried again.
 const PARTITION_BACKOFF_MS: u64 = 5000;
 /// How long an entry is skipped after it has failed in a single-entry batch. This exceeds
 /// [`PARTITION_BACKOFF_MS`], so that the later entries of its partition are sent first.
@@ -81,8 +81,9 @@ pub struct FeedCounts {
 #[derive(Debug, Default)]
 pub struct Backlog {
     logs: BTreeMap<BucketId, LogDefinition>,
-    /// The id that the next new log will get. An unknown log with a lower id has been removed. Any
-    /// other unknown log is new: its entries may arrive before this node learns of the log.
+    /// The id that the next new log will get. An unknown log with a lower id has been removed. An
+    /// unknown log with this id or a higher one is new: its entries may arrive before this node
+    /// learns of the log.
     next_log_id: Option<BucketId>,
     segments: BTreeMap<Segment, HeldSegment>,
     bytes_by_log: BTreeMap<BucketId, u64>,
@@ -162,7 +163,7 @@ impl Backlog {
     }
 
     /// Marks the segment as possibly having waiting entries for each feed, and schedules a quorum
-    /// read of its progress if needed. Does nothing unless this node leads the segment.
+    /// read of its progress if needed. Does nothing unless this node leads the segment's partition.
     fn mark_candidate(&mut self, segment: Segment) {
         if !self.is_led(segment) {
             return;
@@ -543,8 +544,8 @@ impl Backlog {
         });
     }
 
-    /// The delivery progress that has not been saved yet. Omits segments with a pending quorum
-    /// read, which usually shows that the progress is already saved.
+    /// The delivery progress that has not been saved yet. Omits the segments that still await their
+    /// quorum read, because that read usually finds their progress already saved.
     pub fn unsaved_progress(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
         self.ledger.unsaved_progress().filter(|(segment, _)| {
             !self.segments_needing_read.contains(segment) && self.has_log(segment.bucket)

@@ -8,8 +8,8 @@ const FIRST_BACKOFF_MS: u64 = 250;
 const BACKOFF_MS_MAX: u64 = 30_000;
 /// The maximum number of entries in [`Suspects`]. Building a batch scans all of them.
 const SUSPECTS_MAX: usize = 1000;
-/// The interval between retries of [`Suspects`] while other entries wait. It is long because a
-/// failed retry pauses the sender.
+/// The interval between retries of [`Suspects`] while other entries wait. It is long because each
+/// failed retry starts a back-off, which delays the other entries too.
 const SUSPECT_RETRY_INTERVAL_MS: u64 = 10_000;
 
 /// The meaning of the receiver's HTTP status.
@@ -20,8 +20,8 @@ pub enum ReceiverResponse {
     Rejected,
     /// The receiver failed on this batch or timed out. A smaller or different batch may succeed.
     Failed,
-    /// The receiver is unreachable or refuses every batch. The entries are not at fault, so they
-    /// are never parked (set aside for an operator). A wrong password is an example.
+    /// The receiver is unreachable or refuses every batch, for example because of a wrong password.
+    /// The entries are not at fault, so they are never parked (set aside for an operator).
     Unavailable,
 }
 
@@ -145,8 +145,8 @@ impl<E> Default for Suspects<E> {
 }
 
 impl<E> Suspects<E> {
-    /// Adds an entry that has failed. `next_post_ms` is when the sender's pause ends. Retries are
-    /// delayed beyond that time, so that other entries are sent first.
+    /// Adds an entry that has failed. `next_post_ms` is when the back-off after that failure ends.
+    /// Suspects are retried only some time later, so that other entries are sent first.
     pub fn add(&mut self, entry: E, next_post_ms: u64) {
         if self.entries.len() >= SUSPECTS_MAX {
             self.entries.remove(0);

@@ -24,9 +24,9 @@ use ringfort_base::{checksum, time};
 pub const ENTRY_KEY_TAG: u8 = b'e';
 /// The first byte of the key of a delivery progress record.
 pub const PROGRESS_KEY_TAG: u8 = b'p';
-/// The width of the *count*, the low part of an entry number's counter. The count numbers one
-/// writer's entries consecutively. The high part, the *series*, encodes the entry's [`Addressees`].
-/// A range of consecutive numbers thus never mixes addressees.
+/// The counter in `EntryId::number` has two parts. Its low `COUNT_BITS` bits are the *count*, which
+/// numbers one writer's entries consecutively. Its high bits are the *series*, which encodes the
+/// entry's [`Addressees`]. A range of consecutive numbers thus never mixes addressees.
 const COUNT_BITS: u32 = 40;
 /// The length of `2026-12-01T14`.
 const HOUR_TEXT_LEN: usize = 13;
@@ -73,8 +73,8 @@ impl Segment {
 pub struct EntryId {
     pub segment: Segment,
     /// The node that wrote the entry, and a counter. The writer counts separately for each bucket,
-    /// partition and set of addressees. The logged write's own id is not used, because its counter
-    /// also advances for other buckets, and would leave gaps.
+    /// partition and set of addressees. The id of the logged write is not reused here. Its counter
+    /// also advances for other buckets, which would leave gaps in the entry numbers.
     pub number: Dot,
 }
 
@@ -205,9 +205,9 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// Returns an entry's contribution to the checksum of its hour: the first four bytes of the SHA-256
-/// of its id. The checksum is the sum of these terms over all entries of one hour. The terms are
-/// small enough for any receiving database to sum without overflow.
+/// Returns an entry's term in the hourly checksum, which is the sum of the terms of one hour's
+/// entries. The term is the first four bytes of the SHA-256 of the entry's id. The terms are small
+/// enough for any receiving database to sum without overflow.
 pub fn checksum_term(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()

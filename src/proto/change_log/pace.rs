@@ -15,10 +15,11 @@ const DEADLINE_MS_MAX: u64 = 240_000;
 /// deadline with time to spare.
 const QUICK_BATCH_MS: u64 = BASE_DEADLINE_MS / 4;
 const SLOW_BATCH_MS: u64 = BASE_DEADLINE_MS * 2 / 3;
-/// The assumed speed for the bytes by which an entry exceeds the batch's byte limit. The time to
-/// send these excess bytes is added to the initial deadline.
+/// A large entry can make a batch exceed its byte limit. The initial deadline then grows by the
+/// time to send the excess bytes at this speed.
 const EXCESS_BYTES_PER_S: u64 = 4096;
-/// Like [`EXCESS_BYTES_PER_S`], but the time is added to the longest deadline.
+/// Like [`EXCESS_BYTES_PER_S`], but for the longest deadline: `DEADLINE_MS_MAX` grows by the time
+/// to send the excess bytes at this speed.
 const EXCESS_BYTES_PER_S_MIN: u64 = 64;
 /// The most times that the deadline is doubled. More doublings would exceed the longest deadline.
 const DEADLINE_DOUBLINGS_MAX: u32 = 7;
@@ -32,7 +33,7 @@ pub struct BatchSize {
 
 impl BatchSize {
     /// Returns the smallest entry limit that would hold this batch. The byte limit is proportional
-    /// to the entry limit, so the bytes count too.
+    /// to the entry limit, so a few large entries can require a high entry limit.
     fn required_entry_limit(self) -> usize {
         self.entry_count
             .max((self.bytes.min(BYTES_MAX) * ENTRIES_MAX).div_ceil(BYTES_MAX))
@@ -48,8 +49,8 @@ pub struct BatchSizer {
 
 impl BatchSizer {
     pub const FULL_SIZE: Self = Self::with_entry_limit(ENTRIES_MAX);
-    /// Starts with 16 KiB, which a link of 5 kbit/s carries in time. A fast link reaches the full
-    /// size in six batches.
+    /// Starts with 8 entries and 16 KiB, which a link of 5 kbit/s carries within the deadline. A
+    /// fast link reaches the full size in six batches.
     pub const SLOW_START: Self = Self::with_entry_limit(8);
 
     /// Creates a sizer with this entry limit, clamped to between 1 and [`ENTRIES_MAX`].

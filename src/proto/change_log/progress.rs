@@ -35,10 +35,11 @@ pub enum DeliveryOutcome {
 
 /// A request to resend entries.
 ///
-/// The outcome `Delivered` is final, so it cannot show that an entry was parked when it was resent.
-/// A second `Resend` records such parking. Its id is the bitwise inverse of the request id. Parking
-/// adds the entry to the second record's `completed` set, and unparking adds it to `requested`. So
-/// an entry is parked while it is in `completed` but not in `requested`.
+/// A delivered entry may be resent and then parked. Its outcome cannot show this, because
+/// `Delivered` overrides `Parked`. A second `Resend` therefore records the parking, under the
+/// bitwise inverse of the request id. In that record the fields have another meaning: parking adds
+/// the entry to `completed`, and unparking adds it to `requested`. So an entry is parked while it
+/// is in `completed` but not in `requested`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
     requested: EntryNumberSet,
@@ -108,9 +109,9 @@ impl DeliveryProgress {
         self.removable.merge(&other.removable);
     }
 
-    /// Stores why an entry was parked. Of two reasons for one entry, the lexically greater wins.
-    /// Above [`REASONS_MAX`], the lowest key is evicted. These rules make the order of merges
-    /// irrelevant.
+    /// Stores why an entry was parked. Of two reasons for one entry, the lexically greater wins. If
+    /// there are more than [`REASONS_MAX`] reasons, the one with the lowest map key is evicted.
+    /// These rules make the order of merges irrelevant.
     fn record_reason(&mut self, sink: SinkId, entry_number: Dot, reason: &str) {
         let reason = reason
             .get(..reason.floor_char_boundary(REASON_BYTES_MAX))
@@ -363,8 +364,8 @@ impl ProgressLedger {
             .map(|progress| progress.latest.as_deref().unwrap_or(&progress.saved))
     }
 
-    /// Merges the progress from this node's disk. A quorum may never have acknowledged it, so it
-    /// counts as unsaved.
+    /// Merges the progress from this node's disk. It counts as unsaved, because it may not have
+    /// reached a write quorum.
     pub fn merge_stored(&mut self, segment: Segment, stored: &DeliveryProgress) {
         self.update_segment(segment, |latest, _| latest.merge(stored));
     }
@@ -396,9 +397,9 @@ impl ProgressLedger {
             .waiting_entries(sink, local_entries)
     }
 
-    /// Marks each of `local_entries` as removable if no sink needs it. Only saved outcomes count,
-    /// because an unsaved outcome could be lost after the entry is deleted. The sink's hourly
-    /// delivery report could then not prove the delivery.
+    /// Marks each of `local_entries` as removable if no sink needs it. Only saved outcomes count.
+    /// An unsaved outcome could be lost after the entry is deleted, and the sink's hourly delivery
+    /// report would then lack proof that the entry was delivered.
     pub fn mark_removable(
         &mut self,
         segment: Segment,

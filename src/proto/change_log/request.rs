@@ -1,8 +1,8 @@
 //! The requests and responses that nodes exchange about sinks. A sink delivers the entries of a
-//! bucket's change log to another system. Each partition's entries are delivered by one node. "The
-//! receiver" is the node that handles the request. A `log` field is the id of the internal bucket
-//! that holds a change log, and a `lease` field is a lease id. Variants are encoded by position, so
-//! append new ones and never reorder.
+//! bucket's change log to another system. Each partition's entries are delivered by one node. In
+//! this file, "the receiver" is the node that handles the request, not the other system. A `log`
+//! field is the id of the internal bucket that holds a change log, and a `lease` field is a lease
+//! id. Variants are encoded by position, so append new ones and never reorder.
 
 use serde::{Deserialize, Serialize};
 
@@ -83,8 +83,8 @@ pub enum SinkRequest {
         bucket: BucketId,
         after: Blob,
     },
-    /// Merges delivery progress that an operator's command has just saved to a quorum. The receiver
-    /// needs this request because the write may reach its replica only later.
+    /// Merges delivery progress that an operator's command has just saved to a quorum. The progress
+    /// is sent directly, because the receiver's own replica may not have that write yet.
     MergeProgress {
         segment: Segment,
         progress: DeliveryProgress,
@@ -96,8 +96,8 @@ pub enum SinkResponse {
     /// The node cannot answer at the moment, or failed to save its progress.
     Unavailable,
     Status(NodeSinkStatus),
-    /// The number of waiting and parked entries, and the members that the node sees as up (see
-    /// [`NodeSinkStatus::members_up`]).
+    /// The total number of waiting or parked entries, followed by the members that the node sees as
+    /// up (see [`NodeSinkStatus::members_up`]).
     OutstandingCount(u64, Vec<NodeId>),
     StoredEntries(Vec<(Segment, EntryNumberSet)>),
     /// The parked entries with their reasons. Also the response to `ListWaiting` and `ListLeased`,

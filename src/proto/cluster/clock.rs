@@ -5,9 +5,9 @@
 //! [`CLOCK_TRUSTED_AFTER`].
 //!
 //! A jump is detected by comparing the wall clock with the monotonic clock. The monotonic clock
-//! restarts at boot, so the time that a machine was off counts as a jump too. The wait until a jump
-//! is trusted counts only the time that the node runs, because an operator can notice a wrong clock
-//! only then. A wall clock that stops jumping is eventually trusted, even if it is wrong.
+//! restarts at boot, so the time that a machine was off counts as a jump too. Only the time that
+//! the node runs counts towards trusting a jump, because an operator can notice a wrong clock only
+//! on a running node. A wall clock that stops jumping is eventually trusted, even if it is wrong.
 
 use std::time::Duration;
 
@@ -16,16 +16,16 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::limits::{CLOCK_SKEW_MAX, CLOCK_TRUSTED_AFTER};
 use ringfort_base::time::millis;
 
-/// The most time that one interval between clock readings adds to the wait for trusting a jump. A
-/// running node takes a reading every second.
+/// At most this much of the time between two clock readings counts towards trusting a jump. A
+/// running node takes a reading every second, so a longer gap means that it was not running.
 const READING_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// A forward jump within this time after boot raises no alarm. A machine without a clock battery
 /// needs this long to get the time from the network.
 const BOOT_GRACE_PERIOD: Duration = Duration::from_secs(180);
 
 /// A trusted time below this value means that the node has no clock history. Such a node's trusted
-/// time starts at 0 (1970). It never counts up to this value, because the node trusts its wall
-/// clock much earlier.
+/// time starts at 0 (1970), and would need a year to count up to this value. Long before that, the
+/// node trusts its wall clock.
 const TRUSTED_TIME_MIN_MS: u64 = 365 * 86_400_000;
 
 /// The monotonic clock and the wall clock, read at the same moment.
@@ -61,8 +61,8 @@ impl ExpiryTime {
 
     /// Returns the current time for the expiry check of a value written at `written_ms`. That is
     /// the wall time if the value was written after the last jump, and the trusted time otherwise.
-    /// A `written_ms` in the future also yields the trusted time: such a timestamp was raised above
-    /// that of an earlier write, so the real write time is unknown.
+    /// A `written_ms` in the future also yields the trusted time, because the real write time is
+    /// unknown. Such a timestamp was moved forward to sort after an earlier write.
     pub fn now_ms_for(self, written_ms: u64) -> u64 {
         if (self.jumped_at_ms..=self.wall_ms).contains(&written_ms) {
             self.wall_ms
@@ -79,9 +79,10 @@ pub struct ClockHistory {
     /// The history is divided into windows that last [`CLOCK_TRUSTED_AFTER`]. This is the age of
     /// the current window.
     window_age_ms: u64,
-    /// The total of the forward jumps that are not trusted yet. It is the clock offset (wall time
-    /// minus monotonic time) minus that offset's minimum. Index 0 uses the minimum since the
-    /// previous window began, and index 1 the minimum since the current window began.
+    /// The total of the forward jumps that are not trusted yet. A forward jump raises the clock
+    /// offset (wall time minus monotonic time), so the total is how far that offset is above its
+    /// minimum. Index 0 uses the minimum since the previous window began, and index 1 the minimum
+    /// since the current window began.
     untrusted_jump_ms: [u64; 2],
     /// The wall time after the last forward jump.
     jumped_at_ms: u64,
@@ -187,13 +188,15 @@ impl ClockHistory {
         } else if is_same_boot || sum_ms < 0 {
             sum_ms
         } else {
-            // The clock jumped back across a reboot, yet the sum is not negative. The remainder may
-            // be just the time that the machine was off, so it is not reported.
+            // The clock jumped back across a reboot, but by no more than it had jumped forward
+            // before. The remaining forward difference may be just the time that the machine was
+            // off, so it is not reported.
             0
         };
 
         let jump_size_ms = self.net_jump_ms.unsigned_abs();
-        // A jump stops mattering once as much time has passed as it skipped or repeated.
+        // Report a jump for as long as its size, up to a cap. For example, a jump of nine hours
+        // stops mattering after nine hours.
         let report_duration_ms = jump_size_ms.min(2 * millis(CLOCK_TRUSTED_AFTER));
         self.report_remaining_ms = if jump_size_ms < millis(CLOCK_SKEW_MAX) {
             0
@@ -218,8 +221,8 @@ impl ClockHistory {
         }
     }
 
-    /// Returns the trusted time, by which any expired value may safely be removed. Returns `None`
-    /// on a node that has just joined and cannot check its clock yet.
+    /// Returns the trusted time. Any value that expired before this time may safely be removed.
+    /// Returns `None` on a node that has just joined and cannot check its clock yet.
     pub fn trusted_ms(&self) -> Option<u64> {
         let trusted_ms = self.expiry_time().trusted_ms;
         (trusted_ms >= TRUSTED_TIME_MIN_MS).then_some(trusted_ms)

@@ -5,8 +5,8 @@
 //! A journal is written in numbered batches, called commit groups. Its position is the number of
 //! its last durable group. A node reports its journals' positions with every ack and by gossip. So
 //! a peer that relies on a write has also recorded a position that covers the write. A starting
-//! node requests these recorded positions from its peers before it acks, responds or votes. If one
-//! of them is higher than the journal's position, the node has lost acked data.
+//! node requests these recorded positions from its peers before it acks, responds or votes. If a
+//! recorded position is higher than the journal's position, the node has lost acked data.
 //!
 //! Invariants:
 //! - A node reports positions only after the check has passed, and never during a refill (while it
@@ -14,7 +14,8 @@
 //!   an intact journal and an earlier run of the process. If such a position is beyond this run's
 //!   starting position, it proves a loss.
 //! - [`JournalPosition::group_at_start`] does not advance across restarts until the check has
-//!   passed. Otherwise the groups that each start appends could hide the loss.
+//!   passed. Each start appends groups, so repeated restarts could otherwise reach the recorded
+//!   position and hide the loss.
 //! - A refilled journal gets a new id. A position with the new id replaces the recorded position,
 //!   and is never compared with it.
 //! - Except after a refill, a recorded position never decreases.
@@ -29,7 +30,7 @@ use ringfort_base::id::NodeId;
 /// The durable position of a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalPosition {
-    /// A random id that survives restarts and changes after a loss.
+    /// A random id that survives restarts, and changes when the journal is refilled after a loss.
     pub journal_id: u64,
     /// The last durable commit group when this run of the node began.
     pub group_at_start: u64,
@@ -84,10 +85,9 @@ impl JournalGap {
     }
 }
 
-/// Returns the new id of a journal after its refill, when all writes acknowledged under
-/// `previous_id` have been copied back from peers. The upper 32 bits are a hash of `previous_id`.
-/// The lower 32 bits are random, so a second rollback and refill of the same disk yields a
-/// different id.
+/// Returns the new id of a refilled journal. A refill copies all writes that were acknowledged
+/// under `previous_id` back from peers. The upper 32 bits are a hash of `previous_id`. The lower 32
+/// bits are random, so a second rollback and refill of the same disk yields a different id.
 pub fn refilled_journal_id(previous_id: u64, random: u64) -> u64 {
     predecessor_hash(previous_id) << 32 | random >> 32
 }
@@ -101,8 +101,8 @@ impl JournalPosition {
     /// returns the gap if writes are missing.
     pub fn find_gap(&self, recorded: &Self) -> Option<JournalGap> {
         let recorded_group = recorded.last_group;
-        // This journal is the refilled successor of the recorded journal, and the peer has not
-        // stored a report since the refill.
+        // There is no gap if this journal is the refilled successor of the recorded journal. The
+        // peer has then merely not stored a report since the refill.
         if self.journal_id >> 32 == predecessor_hash(recorded.journal_id) {
             return None;
         }
@@ -280,20 +280,20 @@ impl JournalCheck {
 /// forgotten its votes and the entries that it acked.
 ///
 /// The node takes no part in Raft during the durability check. If data is missing, it first
-/// collects the terms of all other voters. These include every candidate that it voted for and
-/// every leader that it accepted entries from. Each of those had stored its term before it
-/// contacted this node. So this node has made no promise (vote or ack) in a term above the highest
-/// collected term. The next higher term is the *safe term*.
+/// collects the terms of all other voters. Those voters include every candidate that this node
+/// voted for, and every leader that it accepted entries from. Each candidate or leader had stored
+/// its term before it contacted this node. So this node has made no promise (vote or ack) in a term
+/// above the highest collected term. The next higher term is the *safe term*.
 ///
 /// The node then accepts entries from leaders at or above the safe term, because it has made no
 /// promise in those terms. It rejects a leader below the safe term by responding with a higher
 /// term, as usual in Raft. It neither votes nor stands for election until its last entry has at
-/// least the safe term. By then it holds every entry that was committed earlier. The reason is that
-/// the last entry's leader was elected without this node. That leader had all committed entries,
-/// and appended its own entries after them.
+/// least the safe term. The leader that created that entry was elected without this node, so it had
+/// all committed entries, and appended its own after them. So by then this node holds every entry
+/// that was committed earlier.
 ///
-/// In a group of three voters, no majority remains if another voter is permanently dead. An
-/// operator must then intervene.
+/// In a group of three voters, the other two must elect that leader. If one of them is permanently
+/// dead, an operator must intervene.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VoteGuard {
     /// The check of the journal is still running.

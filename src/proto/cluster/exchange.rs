@@ -67,11 +67,13 @@ pub struct MerkleRoot {
 pub enum CompareMode {
     /// All differing leaves, because no writes are in flight.
     Settled,
-    /// The leaves that differ by the same amount in two samples. This mode is for partitions with
-    /// recent writes. A write that reaches both owners does not change the amount.
+    /// The leaves whose two hashes differ by the same amount in two samples. This mode is for
+    /// partitions with recent writes. A lost write leaves a constant difference, because a write
+    /// that reaches both owners changes both hashes equally.
     Busy,
-    /// The leaves that differ in both samples, by any amount. `Busy` misses a lost write if another
-    /// key in the same leaf always has a write in flight. This mode finds it.
+    /// The leaves that differ in both samples, by any amount. This mode finds a lost write even if
+    /// another key in the same leaf always has a write in flight. `Busy` misses such a write,
+    /// because the amount keeps changing.
     Thorough,
 }
 
@@ -323,7 +325,8 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
 
         // A key that changed on either owner is skipped, because the write may still be in flight
         // to the other owner. The exception is a partition without recent writes. There the change
-        // is usually a third owner's repair, which no node forwards, so the key is still repaired.
+        // usually comes from a repair with a third owner, and no node forwards it to the other
+        // owner. So the key is repaired if it still differs.
         let is_settled = self.mode == CompareMode::Settled;
         self.differing_keys.retain(|key, pair| {
             let Some(current) = fingerprints.get(key) else {

@@ -1,11 +1,12 @@
 //! Ownership handoff copies a partition from its old owners (the sources) to a new owner. The state
 //! machine [`Pull`] decides what to request from which source. It runs until enough sources are
-//! merged, as defined by the `ring` module. The caller does all I/O and the rate limiting.
+//! merged. The `ring` module defines how many are enough. The caller does all I/O and the rate
+//! limiting.
 //!
 //! The first source sends all its objects. The other sources send digests (hashes of their objects)
-//! and then only the objects that differ, so the data crosses the network once. It also crosses
-//! only once if the first source fails midway, or if the ownership change enters a new phase and a
-//! new pull starts. Received objects are merged with local objects and never overwrite them,
+//! and then only the objects that differ, so the data crosses the network once. Digests also avoid
+//! a second transfer if the first source fails midway, or if a new phase of the ownership change
+//! restarts the pull. Received objects are merged with local objects and never overwrite them,
 //! because client writes continue during the handoff.
 //!
 //! A source counts as merged once all its objects are durable here. If this node crashes earlier,
@@ -133,8 +134,8 @@ impl<K: Clone> Pull<K> {
         }
     }
 
-    /// Returns how much of the partition this node holds. If this pull ends early, the next pull
-    /// starts from that value.
+    /// Returns how much of the partition this node holds. If this pull ends early, pass the result
+    /// to `Pull::new` for the next pull.
     pub fn local_copy(&self) -> LocalCopy {
         if self.has_local_data {
             LocalCopy::Partial
@@ -249,10 +250,11 @@ impl<K: Clone> Pull<K> {
     }
 
     /// Handles a page of digests that ends at `last_key`. The caller may omit a key from
-    /// `differing_keys` only if the local object with the same digest is both the key's newest
-    /// state and durable. An older state is not enough, because an object that is being removed
-    /// stays on disk for a moment. An object that is not durable could be lost in a crash, after a
-    /// separate file has already recorded the partition as fully copied.
+    /// `differing_keys` only if a local object has the same digest and meets two conditions:
+    /// - It is the key's newest local state. A match on disk is not enough, because an object stays
+    ///   on disk for a moment while it is being removed.
+    /// - It is durable. Otherwise a crash could lose the object, although this node has already
+    ///   recorded the partition as fully copied.
     pub fn handle_digests(
         &mut self,
         request_id: u64,
@@ -360,7 +362,7 @@ impl<K: Clone> Pull<K> {
 
     pub fn poll_timeout(&self) -> u64 {
         match &self.current_copy {
-            // No request is in flight, and writes to the local disk have no timeout.
+            // The copy is waiting only for writes to the local disk, which have no timeout.
             Some(SourceCopy {
                 deadline_ms: None, ..
             }) => u64::MAX,

@@ -128,8 +128,8 @@ impl JoinToken {
         {
             return Err(JoinTokenError::Corrupted);
         }
-        // Decode only whole groups of four characters first, so that the header of a truncated
-        // token can still be read.
+        // A truncated token may end inside a group of four base64 characters, and then fail to
+        // decode. So read the header from the complete groups only.
         let aligned_len = encoded.len() - encoded.len() % 4;
         let decoded_prefix = encoded
             .get(..aligned_len)

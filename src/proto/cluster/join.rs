@@ -1,6 +1,6 @@
 //! Defines the request with which a new machine joins the cluster, and the response. The machine
-//! sends the request over TLS. The receiving node must first prove that its certificate comes from
-//! the certificate authority named in the join token.
+//! sends the request over TLS. Before that, the contacted node must prove that its certificate
+//! comes from the certificate authority named in the join token.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,8 @@ use ringfort_base::codec::DecodeError;
 use ringfort_base::id::{ClusterId, NodeId};
 
 const VERSION: u8 = 1;
-/// A message's tag is part of its checksum, so that one kind of message never decodes as another.
+/// The request tag for this build's CPU architecture. A tag is a constant that is hashed into a
+/// message's checksum, so that one kind of message never decodes as another.
 const REQUEST_TAG: &[u8] = if cfg!(target_arch = "aarch64") {
     REQUEST_TAGS[1].1
 } else {
@@ -17,7 +18,8 @@ const REQUEST_TAG: &[u8] = if cfg!(target_arch = "aarch64") {
 };
 const RESPONSE_TAG: &[u8] = b"welcome";
 /// The request tag of each CPU architecture. The tags differ so that a cluster rejects a machine of
-/// another architecture: an upgrade installs the same binary on all machines.
+/// another architecture. Architectures cannot be mixed, because an upgrade installs the same binary
+/// on all machines.
 const REQUEST_TAGS: [(&str, &[u8]); 2] = [("x86_64", b"knock"), ("aarch64", b"knock aarch64")];
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

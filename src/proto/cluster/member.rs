@@ -1,8 +1,9 @@
-//! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. It adds
-//! goodbyes (notices of an orderly exit) and a local health score. It also derives the view, which
-//! is each peer's state as this node sees it. Every message carries the sender's gossip record,
-//! which holds its status report and any goodbye. The member list comes from the cluster's
-//! Raft-replicated state through [`Membership::add_peer`]. Ownership of data is decided elsewhere.
+//! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. This module
+//! adds goodbyes (notices of an orderly exit) and a local health score, which measures how much
+//! this node's event loop lags. It also derives the view, which is each peer's state as this node
+//! sees it. Every message carries the sender's gossip record, which holds its status report and any
+//! goodbye. The member list comes from the cluster's Raft-replicated state through
+//! [`Membership::add_peer`]. Ownership of data is decided elsewhere.
 //!
 //! Invariants:
 //! - A message is handled only after its cluster and sender are checked.
@@ -41,11 +42,11 @@ mod tests;
 
 /// The interval between probes. Each probe goes to the next peer.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a direct probe waits before other peers are asked to probe indirectly. It is far above
-/// the round-trip time between data centres.
+/// How long a direct probe waits before other peers are asked to probe indirectly. This timeout is
+/// far above the round-trip time between data centres.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a suspect has to refute the suspicion. The timeout is multiplied by one plus this
-/// node's health score, which rises when its event loop lags.
+/// How long a suspect has to refute the suspicion. The effective timeout is this value times
+/// `1 + health_score`, so a node whose event loop lags waits longer.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The worst local health score.
 const HEALTH_SCORE_MAX: u8 = 7;
@@ -67,8 +68,8 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many peers are asked for an indirect probe.
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
-/// How many times one membership update is gossiped. Even the largest cluster needs far fewer
-/// transmissions.
+/// How many times one membership update is gossiped. Far fewer transmissions are enough to spread
+/// an update, even in the largest cluster.
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(10).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
 /// How often pending updates are gossiped between probes.
@@ -156,8 +157,8 @@ pub struct Membership {
     next_tick_ms: u64,
     /// When this node next repeats its goodbye, or `None` if it is not leaving.
     next_goodbye_ms: Option<u64>,
-    /// The suspended gossip timer, and when it last fired. The timer is suspended while there are
-    /// no updates to gossip, so that it does not wake an idle node.
+    /// The paused gossip timer, and when it last fired. The timer is paused while there are no
+    /// updates to gossip, so that it does not wake an idle node.
     paused_gossip: Option<(Timer<SwimIdentity>, u64)>,
 }
 
@@ -251,7 +252,8 @@ impl Membership {
         self.flush(now_ms);
     }
 
-    /// Handles a gossip message from an authenticated node. The caller only needs to count errors.
+    /// Handles a gossip message from an authenticated node. An error says why the message was
+    /// ignored, and the caller need only count it.
     pub fn handle_message(
         &mut self,
         from: NodeId,
@@ -286,8 +288,9 @@ impl Membership {
         }
 
         let mut result = Ok(());
-        // After its goodbye, this node must not rejoin the protocol. Packets from a peer whose
-        // release is too old are dropped, so that the peer sees this node as down.
+        // After its goodbye, this node must not rejoin the protocol. So it drops all SWIM packets.
+        // Packets from a peer whose release is too old are dropped too, so that the peer gets no
+        // replies and sees this node as down.
         let is_unsupported = self
             .last_report_of(from)
             .is_some_and(StatusReport::is_unsupported);
@@ -348,9 +351,10 @@ impl Membership {
         }
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
-            // `foca` starts a second gossip timer when it reconnects, and only `foca` knows which
-            // timer is current. So a timer that was already suspended is passed to `foca`, not
-            // dropped.
+            // There is nothing to gossip, so pause this timer. Another timer may be paused already,
+            // because `foca` starts a second gossip timer when it reconnects. Only `foca` knows
+            // which of the two is current, so pass it the displaced timer instead of dropping that
+            // timer.
             if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
                 let _ignored: Result<_, _> = self
                     .swim
@@ -400,10 +404,10 @@ impl Membership {
             .map(|(record, _)| &record.report)
     }
 
-    /// Detects a node that runs with an outdated incarnation number. If its last message had a
-    /// lower number than the highest known, returns the highest. Such a node's messages are always
-    /// ignored, so it must restart with a higher number. `stored_incarnation` is the highest number
-    /// that the caller has recorded for the node, and counts as known.
+    /// Detects a node that runs with an outdated incarnation number. Returns the highest number
+    /// known for the node, if the node's last message had a lower number. Such a node's messages
+    /// are always ignored, so it must restart with a higher number. `stored_incarnation` is the
+    /// highest number that the caller has recorded for the node, and counts as known.
     pub fn higher_incarnation_of(
         &self,
         node: NodeId,
@@ -451,8 +455,8 @@ impl Membership {
         self.flush(now_ms);
     }
 
-    /// Advances the wall time in this node's record to the present. Peers read that field as this
-    /// node's time when the message arrives.
+    /// Advances the wall time in this node's record to the present. The field must be current in
+    /// every message, because peers take it as this node's time at the message's arrival.
     fn advance_reported_time(&mut self, now_ms: u64) {
         let wall_ms = &mut self.local_record.report.wall_ms;
         if *wall_ms > 0 {
@@ -524,8 +528,8 @@ impl Membership {
             now_ms,
         );
         if was_healthy {
-            // Only a lag on a healthy node postpones the next probe. If every lag did, repeated
-            // lags could postpone the probe for ever.
+            // Postpone the next probe only if this node was healthy before the lag. Otherwise
+            // repeated lags could postpone the probe for ever.
             self.probes_to_skip = self.health_score;
         }
     }
@@ -591,10 +595,11 @@ impl Membership {
         }
     }
 
-    /// Clears overdue suspicions. When `foca` renews this node's identity, it drops the timers of
-    /// its suspicions. A suspect that never learned of the suspicion does not refute it either, so
-    /// the suspicion would never end. Such a suspect is marked alive if it has sent a message since
-    /// the suspicion's deadline. A silent suspect is probed again later, and suspected anew.
+    /// Clears suspicions that have outlasted their timeout. After this node was declared down,
+    /// `foca` rejoins under a new identity and drops its suspicion timers. If a suspect never
+    /// learned that it is suspected, it sends no refutation, so the suspicion would never end. This
+    /// function marks such a suspect alive if it has sent a message since the suspicion's deadline.
+    /// A silent suspect is probed again later, and suspected anew.
     fn clear_overdue_suspicions(&mut self, now_ms: u64) {
         let suspicion_timeout_ms = millis(SUSPICION_TIMEOUT * (1 + u32::from(self.health_score)));
         let is_overdue_but_alive = |peer: &Peer| {

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3;
 
 /// The number of leaves. With a million keys in a partition, each leaf covers about four thousand
-/// keys. The digests of that many keys fit in a few messages.
+/// keys. To find the differing keys in a leaf, owners exchange a hash per key, which takes only a
+/// few messages.
 pub const LEAF_COUNT: usize = 256;
 
 /// A Merkle tree with two levels. Only the leaves are stored, and the root is computed from them.
@@ -35,8 +36,8 @@ pub struct BucketTree {
     pub leaves: Option<Tree>,
 }
 
-/// Where two owners' trees differ. Maps a bucket and leaf to the difference between the two hashes.
-/// The leaf is `None` if only the bucket's roots could be compared.
+/// Where two owners' trees differ. Maps a bucket and leaf index to one owner's hash minus the
+/// other's. The leaf is `None` if only the bucket's roots could be compared.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Difference(BTreeMap<(BucketId, Option<u8>), u64>);
 
@@ -52,8 +53,8 @@ pub struct SearchScope {
 pub struct LeafSet([u64; LEAF_COUNT / 64]);
 
 pub fn leaf_of(key: &[u8]) -> u8 {
-    // The seed makes this hash independent of the partitioning hash, whose top byte is the same for
-    // all keys of a partition.
+    // The seed makes this hash independent of the hash that assigns keys to partitions. That hash
+    // is a poor choice here, because its top byte is the same for all keys of a partition.
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 

@@ -18,15 +18,17 @@
 //! The attached floor shows when an object was read, not when it was written. So an owner that has
 //! lost an old live value can still get it back from another owner.
 //!
-//! A node that sees a higher floor adopts it. A node can agree only to a floor above its own, so it
-//! then refuses the purge that proposed the adopted floor. That purge removes nothing.
+//! A node that sees a higher floor adopts it. This can happen before the purge that proposed the
+//! floor has asked the node to agree. The node then refuses that purge, because it agrees only to a
+//! floor above its own. A refused purge removes nothing.
 //!
 //! A purge runs only while the partition's owners are not changing, and only in the partition's
 //! current epoch (ownership version). A new owner need not inherit a floor, because copies read in
 //! an earlier epoch are refused as stale.
 //!
 //! Expiry is checked against [`ExpiryTime`], which ignores recent forward jumps of the wall clock.
-//! Correcting a wrong clock would not restore removed values.
+//! A wrong clock could otherwise cause live values to be purged, and correcting the clock would not
+//! restore them.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -96,8 +98,9 @@ impl PurgeEligibility {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgeFloor {
     current: u64,
-    /// The floor that applies to keys that this node holds. Agreeing to a purge raises only
-    /// `current`. This floor catches up when the purge first removes a tombstone on this node.
+    /// The floor for incoming copies of keys that this node holds. Other keys use `current`.
+    /// Agreeing to a purge raises only `current`, and `enforced` catches up when the purge first
+    /// removes a tombstone on this node.
     enforced: u64,
 }
 
@@ -114,8 +117,8 @@ impl PurgeFloor {
         self.current
     }
 
-    /// Adopts and enforces a floor, whose purge may already have removed tombstones. Returns
-    /// whether the floor rose.
+    /// Adopts a floor and applies it to all keys at once, because the purge that proposed the floor
+    /// may already have removed tombstones. Returns whether the floor rose.
     pub fn raise(&mut self, new_floor: u64) -> bool {
         let is_higher = self.agree_to(new_floor);
         if is_higher {
@@ -140,10 +143,11 @@ impl PurgeFloor {
     /// that the sender had when it read the copy.
     ///
     /// There is one exception. Until the purge first removes a tombstone on this node, the node
-    /// accepts copies of keys that it holds.
-    /// - This is safe, because the local object still records any deletion.
-    /// - This is necessary. A refused sender would adopt the floor, and could then no longer agree
-    ///   to the purge. One frequently written key could thus block every purge of its partition.
+    /// still accepts a copy that carries the previous floor, provided that the node holds the key.
+    /// - The exception is safe, because the local object still records any deletion.
+    /// - The exception is necessary. A refused sender would adopt the new floor, and could then no
+    ///   longer agree to the purge. One frequently written key could thus block every purge of its
+    ///   partition.
     /// - The exception must end at the first removal, because an object that is recreated after its
     ///   removal has no record of the deletion.
     pub fn refuses(self, floor_at_read: u64, holds_key: bool) -> bool {
@@ -184,8 +188,9 @@ pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> 
 
 /// Whether a Paxos proposal may still be running on `cell`, the Paxos state of a strongly
 /// consistent key. Such a cell must not be purged. During a key's first write, the cell has no
-/// value yet and looks like a tombstone. A purge at the cell's timestamp would hide the outcome of
-/// that write, and of other first writes in the partition.
+/// value yet and looks like a tombstone. Purging it would raise the partition's highest purged
+/// timestamp, which acts as a Paxos promise for all keys without a cell. That would hide the
+/// outcome of the write, and of other first writes in the partition.
 pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()

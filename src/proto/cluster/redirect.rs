@@ -1,6 +1,7 @@
-//! Ranks the nodes that a client device can connect to. Nodes in the device's zone come first, and
-//! then less loaded nodes come first. Ties are broken by a hash of the device address and the node
-//! id. So devices spread over the nodes, and each device returns to the same node.
+//! Ranks the nodes that a client device can connect to. Nodes in the device's zone rank above all
+//! others. Within each of these two groups, less loaded nodes rank higher. Ties are broken by a
+//! hash of the device address and the node id. So devices spread over the nodes, and each device
+//! returns to the same node.
 
 use ringfort_base::checksum;
 use ringfort_base::id::NodeId;
@@ -25,7 +26,8 @@ pub fn sort_by_preference(candidates: &mut [Candidate], zone: &str, device_addre
             load_percent,
             ..
         } = candidate;
-        // Similar loads count as equal, so that a briefly idle node does not attract all devices.
+        // Loads are compared in steps of `LOAD_STEP_PERCENT`, so similar loads tie and this hash
+        // decides. Otherwise a briefly idle node would attract all devices.
         let tie_breaker = checksum::sha256_u64(&[device_address, &node.0.to_le_bytes()]);
         (
             candidate_zone != zone,

@@ -23,7 +23,8 @@ pub struct Footprint {
     pub value_bytes: u64,
     has_value: bool,
     has_outbox: bool,
-    /// When the object can be purged (deleted from disk) as a tombstone. `None` if it never can.
+    /// When the object can be purged (deleted from disk) as a tombstone. `None` if only another
+    /// write could make it purgeable.
     pub purge_eligibility: Option<PurgeEligibility>,
 }
 
@@ -139,8 +140,8 @@ impl PartitionSummary {
     }
 
     /// Drops the leaves of the smallest bucket if [`TREES_MAX`] buckets already store leaves. The
-    /// smallest bucket is the cheapest to search without leaves. If it grows, the daily disk scan
-    /// (scrub) rebuilds its leaves.
+    /// smallest bucket is the cheapest to search without leaves. If that bucket grows, the daily
+    /// disk scan (scrub) rebuilds its leaves.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|entry| entry.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self

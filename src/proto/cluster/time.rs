@@ -10,9 +10,9 @@ use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
 /// The largest difference at which clocks still agree. It applies only if there are at least three
-/// nodes and all their clocks are known. Clocks without NTP drift apart by minutes a year, which
-/// must not stop a cluster. A wrong time zone is off by at least 30 minutes, so it is still
-/// detected.
+/// nodes and all their clocks are known. In other cases the stricter `CLOCK_SKEW_MAX` applies.
+/// Clocks without NTP drift apart by minutes a year, which must not stop a cluster. A wrong time
+/// zone is off by at least 30 minutes, so it is still detected.
 const DRIFT_MS_MAX: u64 = 25 * 60_000;
 /// The longest expected delay of a gossiped clock report. A node uses its local clock as the
 /// cluster's time if that clock is at most this far from the median.
@@ -21,12 +21,12 @@ pub const REPORT_DELAY_MS_MAX: u64 = 1000;
 /// only if that clock is at most this far from the median.
 const TIMESTAMP_TOLERANCE_MS: u64 = 2;
 
-/// The most that one report lowers the estimate of a peer's clock, if the report is low by no more
-/// than a normal delay.
+/// The most that one report may lower the estimate of a peer's clock. The limit applies to reports
+/// that are at most `REPORT_DELAY_MS_MAX` behind the estimate.
 const ESTIMATE_DECREASE_MS_MAX: u64 = 10;
 
-/// A report's lag is how far it is behind the estimate. Two lags that differ by at most this much
-/// are attributed to the same backward clock step.
+/// If the lags of two reports differ by at most this much, both are attributed to the same backward
+/// clock step. A report's lag is how far it is behind the estimate of the peer's clock.
 const SAME_STEP_TOLERANCE_MS: u64 = 100;
 
 /// Distinguishes a backward step of a peer's clock from a delayed report. A report can be delayed
@@ -62,8 +62,8 @@ impl ClockReportFilter {
             return reported_ms.max(expected_ms.saturating_sub(ESTIMATE_DECREASE_MS_MAX));
         }
 
-        // Reports arrive in order, so a delay cannot explain a report that is below its
-        // predecessor.
+        // Reports arrive in order, so a delay cannot make a report lower than the previous report.
+        // The peer's clock must have stepped back.
         if reported_ms < previous_report_ms {
             return reported_ms;
         }
@@ -112,8 +112,8 @@ impl ClusterTime {
     /// closely as possible. A write that never reached a quorum can reappear later, and only its
     /// older timestamp prevents it from replacing newer writes.
     ///
-    /// If the time is disputed, returns the latest clock. A wrong clock is usually behind, because
-    /// a power cut has reset it.
+    /// If the time is disputed, returns the latest clock. That clock is the most likely to be
+    /// right, because a wrong clock has usually been reset by a power cut and is behind.
     pub fn version_timestamp_ms(local_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> u64 {
         if Mutant::StampByTheOwnClock.is_on() {
             return local_ms;
@@ -140,8 +140,8 @@ impl ClusterTime {
                 .map_or(0, |(last, first)| last - first)
         };
 
-        // The median of all clocks is stable. The median of a subset would jump when the missing
-        // nodes return, so a subset must agree more closely.
+        // The median of all clocks is stable. The median of a subset can jump when the missing
+        // nodes return. To keep that jump small, a subset must agree more closely.
         let is_median_stable = clocks_ms.len() == node_count && node_count > 2;
         let tolerance_ms = if is_median_stable {
             DRIFT_MS_MAX

@@ -10,16 +10,18 @@ use crate::level::FormatLevel;
 use crate::refusal::Refused;
 use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 
-/// Limits the size of the control state, which every node holds in memory.
+/// The maximum number of API tokens. It limits the size of the control state, which every node
+/// holds in memory.
 const TOKENS_MAX: usize = 10_000;
-/// How many removed tokens are remembered, so that the token's name is known if a request still
-/// uses it. The list takes under 100 KiB, and each refused request searches it linearly.
+/// How many removed tokens are remembered, so that a request with a removed token can be reported
+/// under the token's name. The list takes under 100 KiB, and each refused request searches it
+/// linearly.
 const REMOVED_TOKENS_MAX: usize = 1000;
 /// The maximum number of sessions per user, enough for all of a person's browsers. A sign-in beyond
 /// the limit ends the user's oldest session.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
-/// The session limit for an app user, who may use only the deployed app's web pages. It exceeds
-/// [`USER_SESSIONS_MAX`] because many terminals often share one such login.
+/// The session limit for an app user (a user who may use only the deployed app's web pages). The
+/// limit exceeds [`USER_SESSIONS_MAX`] because many terminals often share one such login.
 pub(crate) const APP_USER_SESSIONS_MAX: usize = 256;
 /// The maximum total length of one user's group names. With this limit, the group names of all
 /// users take at most 4 MiB.

@@ -43,7 +43,7 @@ impl State {
                 app.paused_jobs.extend(paused_jobs);
                 app.last_rollback = None;
 
-                // Activating the current package again adds no version.
+                // If the package is already active, add no new entry to `app.versions`.
                 if app
                     .active_version()
                     .is_some_and(|active_version| active_version.package == version.package)
@@ -143,8 +143,8 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Whether a restore prevents all of the app's code from running. Either the app is suspended,
-    /// or a full restore has not opened any bucket to clients yet.
+    /// Whether none of the app's code may run because of a restore. That is the case if the app is
+    /// suspended, or if a full restore has not opened any bucket to clients yet.
     pub fn is_app_held(&self) -> bool {
         self.sections.site_app_state.is_suspended || self.awaits_first_buckets()
     }
@@ -163,8 +163,8 @@ impl State {
         declared_buckets: &DeclaredBuckets,
         bucket: &str,
     ) -> Result<(), Refused> {
-        // A bucket that a restore has closed to clients may be removed. A retried restore removes
-        // the bucket in order to empty it.
+        // A bucket that a restore has closed to clients may be removed. This exception is needed
+        // because a retried restore empties the bucket by removing it.
         if !declared_buckets.all.contains(bucket)
             || !self.buckets.contains_key(bucket)
             || self.is_closed_by_restore(bucket)
@@ -272,7 +272,8 @@ impl State {
         }
 
         // If the command has no secret, keep the stored secret, but only if the URL is unchanged.
-        // Otherwise an attacker could obtain the secret by pointing the URL at their own server.
+        // If the secret survived a change of URL, an attacker could obtain it by pointing the URL
+        // at their own server.
         if let Some(existing) = servers.get(&name)
             && existing.url == server.url
             && server.secret.is_none()
@@ -310,8 +311,8 @@ impl State {
             return Err(Reason::Full.because(format!("an app has at most {SECRETS_MAX} secrets")));
         }
 
-        // Report a change even if the value is the same. Otherwise the audit log would reveal that
-        // a guess of the secret was right.
+        // Report a change even if the value is the same. An unchanged result adds no audit entry,
+        // which would reveal that the caller had guessed the secret.
         match secrets.insert(name, value) {
             Some(_) => Ok(Applied::Changed),
             None => Ok(Applied::Created),

@@ -331,9 +331,10 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // The next two checks are safe at every format level (the cluster-wide version of the data
-        // formats). Below level 4 they always pass, because the state records neither in-place
-        // restores nor the app's declared buckets.
+        // `check_not_being_replaced` and `check_not_declared_by_app` need not be gated on the
+        // format level (the cluster-wide version of the data formats). Below level 4 they always
+        // pass, because the state records neither in-place restores nor the app's declared buckets.
+        // So nodes of older releases, which lack these checks, reach the same result.
         self.check_not_being_replaced(&name)?;
         if let Some(declared_buckets) = self.declared_app_buckets() {
             self.check_not_declared_by_app(declared_buckets, &name)?;

@@ -36,9 +36,10 @@ impl State {
 
     /// Whether a scheduled task must wait until this copy is promoted.
     ///
-    /// Even a task that calls the app's own code must wait. That code may write data before it
-    /// contacts a server, and the task would use up its attempts. A task without a `call` target
-    /// need not wait, because it runs only if an external worker connects and claims it.
+    /// Even a task that calls the app's own code must wait. That code may write data and then try
+    /// to contact a server. The contact would fail, and the task would use up its attempts. A task
+    /// without a `call_target` need not wait, because it runs only if an external worker connects
+    /// and claims it.
     pub fn task_awaits_promotion(&self, definition: &Definition) -> bool {
         self.is_restored_copy() && definition.call_target.is_some()
     }

@@ -96,7 +96,7 @@ impl State {
         let sections = &self.sections;
 
         match kind {
-            // The path of a URL may be a secret.
+            // Hash the URL too, because its path may contain a secret.
             Editable::Server => {
                 let server = sections.app.servers.get(name);
                 digest(&server.map(|server| (&server.url, &server.secret)))
@@ -116,8 +116,8 @@ impl State {
         match kind {
             Editable::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
             Editable::Fleet => self.fleet_generation(name),
-            // A sink has no id, so use the ids of its feeds (one subscription per bucket). As a
-            // result, a sink counts as a new sink when its set of buckets changes.
+            // A sink has no id, so use the ids of its feeds (one subscription per bucket). A side
+            // effect is that a sink counts as recreated when its set of buckets changes.
             Editable::Sink => {
                 let sink = self.sections.sinks.by_name.get(name);
                 let feeds = sink.into_iter().flat_map(|sink| sink.feeds.values());

@@ -4,9 +4,10 @@
 //! period*. The election timeout is one lease period plus a random delay of up to one more period.
 //! Each attempt picks a new delay, so two voters cannot block each other forever.
 //!
-//! When the timeout expires, the voter holds a pre-vote. It increments its term only if a majority
-//! of the voters has lost contact with the leader. This prevents a node from deposing the leader
-//! when the node returns from a network partition. A sole voter skips the pre-vote.
+//! When the timeout expires, the voter first asks the others whether they would vote for it (a
+//! pre-vote). It increments its term only if a majority of the voters has lost contact with the
+//! leader. So a node that returns from a network partition cannot depose the leader. A sole voter
+//! skips the pre-vote.
 //!
 //! The caller supplies random numbers and the time, in milliseconds of a monotonic clock.
 

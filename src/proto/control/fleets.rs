@@ -74,7 +74,7 @@ pub enum FleetCommand {
         bytes_per_hour: u64,
     },
     /// `Put` and `SetVolume` as one atomic command, so that one compare-and-set check covers both
-    /// changes. Needs format level 4.
+    /// changes. Needs format level 4 (the cluster-wide version of the data formats).
     PutWithVolume {
         name: String,
         definition: FleetDefinition,
@@ -90,7 +90,8 @@ pub enum DeviceRejection {
     NotYetValid,
     /// The token is restricted to certain sites (clusters), and this site is not among them.
     OtherSite,
-    /// The token's fleet, its signing key or one of the fleet's access patterns was removed.
+    /// The token's fleet was removed, or no longer has the token's signing key or one of its
+    /// earlier access patterns.
     FleetChanged,
 }
 

@@ -5,8 +5,8 @@
 //! The restored or recovered state may be stale, so clients may hold higher numbers than it
 //! records. Those numbers may even belong to tasks, registers or documents that the state lacks.
 //! Therefore all new numbers start above a lower bound, the *floor*. A restore derives the floor
-//! from the clock, which advances faster than numbers are issued. A recovery adds a large constant
-//! to the floor.
+//! from the current time, because the clock advances faster than numbers are issued. A recovery
+//! adds a large constant to the floor.
 
 use super::State;
 use crate::applied::Applied;
@@ -53,8 +53,9 @@ impl State {
         self.sections.timestamp_floors.get(&bucket).copied()
     }
 
-    /// How many times the control state was recovered after a loss. The count is derived from the
-    /// layout version, because each recovery advances that version by `FENCE_RECOVERY_INCREMENT` (2^32).
+    /// How many times the control state was recovered after a loss. Each recovery advances the
+    /// layout version by `FENCE_RECOVERY_INCREMENT` (2^32), far more than ordinary changes do. So
+    /// the count can be derived from that version.
     pub fn recovery_count(&self) -> u64 {
         self.layout.version / FENCE_RECOVERY_INCREMENT
     }

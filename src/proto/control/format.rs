@@ -34,8 +34,8 @@ impl Command {
         level
     }
 
-    /// Returns the level of this command, ignoring any command that it wraps. The default level
-    /// means that every cluster accepts the command.
+    /// Returns the format level that this command needs, ignoring any command that it wraps. The
+    /// default level (0) means that every cluster accepts the command.
     fn outer_level(&self) -> FormatLevel {
         if matches!(
             self,
@@ -51,7 +51,7 @@ impl Command {
         ) {
             FormatLevel::FOUR
         } else if matches!(self, Self::Audited { .. }) {
-            // A cluster below this level may still have a peer with an older release, which would
+            // A cluster below `OLDEST` may still have a peer with an older release, which would
             // refuse this command.
             FormatLevel::OLDEST
         } else {
@@ -170,8 +170,8 @@ impl State {
         if !release::is_newer(required_release, running_release) {
             return Ok(());
         }
-        // Use `Refused::Update` rather than `Refused::Level`, because the outdated machine must be
-        // able to decode the refusal.
+        // Use `Refused::UpgradeConflict`, because the outdated machine may not be able to decode
+        // `Refused::FormatLevel`.
         Err(Refused::UpgradeConflict(format!(
             "this cluster needs release {required_release} or newer, and this machine runs {running_release}; install a newer one here"
         )))

@@ -1,10 +1,10 @@
 //! The history identifies the sequence of Raft log entries that produced a control state, so that
 //! nodes can detect that their logs have forked (docs/internals/adr/0054-histories.md).
 //!
-//! If a majority of the voters is reset to older disk contents, they reissue terms, indexes and
-//! ids. Raft then cannot distinguish the new entries from the lost ones. Therefore each new leader
-//! begins a *branch* with a random id. Every non-blank entry (a command or a membership change)
-//! belongs to the latest branch.
+//! If a majority of the voters is reset to older disk contents, those voters reissue terms, indexes
+//! and ids. Raft then cannot distinguish the new entries from the lost ones. Therefore each new
+//! leader begins a *branch* with a random id. Every non-blank entry (a command or a membership
+//! change) belongs to the latest branch.
 //!
 //! The *tip* of a log prefix is the branch id and index of its last non-blank entry. Two prefixes
 //! of the same length are equal if their tips are equal.
@@ -153,7 +153,8 @@ impl LogSummary {
             self.history.tip(other.applied_end_index),
             other.history.tip(other.applied_end_index),
         ) {
-            // `other` has no history, because its node is new or last ran below format level 4.
+            // `other` has no history, because its node is new or last ran below format level 4. Its
+            // entries precede every branch, so they count as contained.
             (LogTip::Unknown, LogTip::None) => Some(true),
             (LogTip::Unknown, _) => None,
             (local_tip, other_tip) => {
@@ -170,7 +171,8 @@ impl LogSummary {
 }
 
 /// A mark is a header on a data request between nodes. It identifies the tip of the sender's Raft
-/// log. The receiver needs it because forked logs may use the same bucket id for different buckets.
+/// log. The receiver uses the mark to detect a fork, because forked logs may use the same bucket id
+/// for different buckets.
 ///
 /// ```text
 /// [0xff] [end_index: u64] [tip_branch_id: u64] [tip_index: u64] [the request]
@@ -189,8 +191,9 @@ impl HistoryMark {
     /// has this value.
     const TAG: u8 = 0xff;
 
-    /// Returns the mark of the entries before `end_index`. Returns `None` if those entries precede
-    /// the first branch, because peers may then run a release that cannot parse marks.
+    /// Returns the mark of the entries before `end_index`. Returns `None` if their tip is unknown,
+    /// or if they precede the first branch. Before the first branch, peers may run a release that
+    /// cannot parse marks.
     pub fn of(history: &History, end_index: u64) -> Option<Self> {
         let LogTip::Entry { branch, index } = history.tip(end_index) else {
             return None;

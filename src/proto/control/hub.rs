@@ -58,8 +58,8 @@ impl State {
 
     /// Returns the rolled-back versions, except those that an admin has since installed again.
     pub fn rolled_back_versions(&self) -> Vec<VersionId> {
-        // When a rollback of Ringfort starts, all machines still run the release that is being
-        // rolled back. That release must not count as reinstalled.
+        // A rolled-back version counts as reinstalled if it is running. The exception is a Ringfort
+        // release whose rollback has just started, because the machines still run it.
         let release_being_rolled_back = self
             .upgrade
             .rollout

@@ -130,8 +130,8 @@ impl State {
     }
 
     /// Returns the replica count and quorums (`n`, `r` and `w`) of each user-created bucket. Health
-    /// reports use only these buckets, so that internal buckets cannot make the cluster appear less
-    /// healthy.
+    /// reports use only these buckets, so that the quorums of internal buckets cannot make the
+    /// cluster appear less healthy.
     pub fn user_bucket_quorums(&self) -> Vec<BucketReplication> {
         self.user_buckets()
             .map(|(_, bucket)| bucket.replication)
@@ -311,8 +311,8 @@ impl State {
         self.invalidate_fencing_tokens(|_, _| may_have_lost_writes);
     }
 
-    /// Commits a plan for [`Self::target_candidates`]. Does nothing while a partition is finishing
-    /// a transition, because the layout would refuse the plan.
+    /// Commits a plan for [`Self::target_candidates`]. Does nothing while a partition in transition
+    /// is already read from its new owners, because the layout would refuse the plan.
     fn commit_target_layout(&mut self) {
         let target_candidates = self.target_candidates();
         if target_candidates == self.layout.candidates
@@ -399,8 +399,8 @@ impl State {
     }
 
     /// Returns the nodes that the layout should assign partitions to. Normally these are all
-    /// members that are neither leaving nor removed. The exception is a sole owner, which retains
-    /// all data until three members can own data.
+    /// members that are neither leaving nor removed. The exception is a cluster in which one node
+    /// owns all data. That node stays the only candidate until three members can own data.
     pub(super) fn target_candidates(&self) -> BTreeMap<NodeId, Candidate> {
         let eligible_nodes = self.candidates(|_| true);
         let eligible_nodes: Vec<NodeId> = eligible_nodes
@@ -470,8 +470,8 @@ impl State {
     }
 }
 
-/// Whether a new plan may change the partition's target owners. They are fixed once reads have
-/// switched to them.
+/// Whether a new plan may change the owners that the partition is moving to. Those owners are fixed
+/// once they serve the partition's reads.
 fn accepts_new_target(assignment: &Assignment) -> bool {
     assignment
         .next

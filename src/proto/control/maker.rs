@@ -21,14 +21,14 @@ pub struct IssuingAdmin {
     pub name: String,
     /// How the admin authenticated: with a token, a session or the local control socket.
     pub via: Via,
-    /// A fingerprint of the admin's token or password. It differs for a later token or password
-    /// under the same name.
+    /// A fingerprint of the admin's token or password. It changes when the password changes, or
+    /// when a new token or user takes the same name.
     pub(super) fingerprint: String,
 }
 
 impl IssuingAdmin {
-    /// Returns the token or user `name` with its current fingerprint, or `None` if it is not a
-    /// valid admin.
+    /// Looks up the token or user `name`, and records its current fingerprint. Returns `None` if
+    /// that token or user is not a valid admin.
     pub fn from_name(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
         let fingerprint = credential_fingerprint(state, via, name, now_ms)?;
         Some(Self {

@@ -181,8 +181,8 @@ pub enum ClusterChange {
         /// The command is refused if the count has changed since. `None` skips the comparison.
         seen_departure_count: Option<u64>,
     },
-    /// Stages a layout plan that spreads the data over all members. Unlike an automatic plan, it
-    /// spreads the data even over just two members.
+    /// Stages a layout plan that spreads the data over all members. This works with just two
+    /// members, whereas automatic rebalancing waits for a third.
     StagePlan,
     /// Drops the staged plan. Nodes that the plan would have removed stay members.
     ClearPlan,
@@ -200,9 +200,8 @@ pub enum ClusterChange {
         node: NodeId,
         /// The layout version that the node has durably written to its journal.
         adopted_version: u64,
-        /// The preference lists for which the node has all data. A preference list names a
-        /// partition's owners. Each pair holds the partition and the layout version that introduced
-        /// the list.
+        /// The preference lists (a partition's ordered owners) for which the node has all data.
+        /// Each list is identified by its partition and the layout version that introduced it.
         synced_lists: Vec<(PartitionId, u64)>,
     },
     /// Reports that a node has lost acknowledged writes, or may have.
@@ -326,8 +325,8 @@ impl State {
         non_removed_members(&self.members)
     }
 
-    /// Whether the node was removed. Returns false for an id that has not been issued yet according
-    /// to this state, because the state may be stale.
+    /// Whether the node was removed. Returns false for an id that this state has not issued yet:
+    /// the state may be stale, and the node may have just joined.
     pub fn was_removed(&self, node: NodeId) -> bool {
         match self.members.get(&node) {
             Some(member) => member.state == MemberState::Removed,
@@ -518,7 +517,7 @@ impl State {
         }
     }
 
-    /// Drops the oldest tombstones beyond the limit. That is safe because an unknown node is
+    /// Drops the oldest tombstones beyond `TOMBSTONES_MAX`. That is safe because an unknown node is
     /// refused just like a removed node.
     fn drop_old_tombstones(&mut self) {
         let tombstones = self

@@ -31,13 +31,13 @@ pub(super) enum VersionedRule {
     SkipsDocumentVersions,
     /// A `map` bucket that is shared with a second site cannot get a TTL.
     RefusesTtlOnLinkedMaps,
-    /// Redefining a register bucket also redefines its internal bucket of refused states. Those are
-    /// the writes that were rejected because of an outdated fencing token.
+    /// Redefining a register bucket also redefines its refused-states bucket. That internal bucket
+    /// stores the writes that were rejected because of an outdated fencing token.
     RedefinesRefusedStatesBucket,
     /// The audit entry of a recovery has a typed record as well as its text.
     RecoveriesHaveAuditRecords,
-    /// Applies to the removal of a bucket that a restore has closed to reads and writes. A sink
-    /// that exports the bucket is retained if it also exports other buckets.
+    /// A sink (an export of changes) survives the removal of one of its buckets if it has other
+    /// buckets. This concerns only a bucket that a restore has closed to reads and writes.
     KeepsSinksOfOpenBuckets,
     /// Rolled-back versions are recorded, so that they are not installed again automatically.
     RecordsRollbacks,
@@ -75,8 +75,8 @@ pub(super) fn after_level_raise(state: &mut State, old_level: FormatLevel) {
     }
     state.sections.first_bucket_scoped_by_name = Some(BucketId(state.next_bucket_id));
 
-    // Below level 2, changing a register's replica count (`n`) did not update its internal bucket
-    // of refused states. Reapply each register's definition to update that bucket.
+    // Below level 2, changing a register's replica count (`n`) did not update its refused-states
+    // bucket. Reapply each register's definition to update that bucket.
     let registers = state
         .user_buckets()
         .filter(|(_, bucket)| bucket.definition.kind == Kind::Register);
@@ -84,8 +84,8 @@ pub(super) fn after_level_raise(state: &mut State, old_level: FormatLevel) {
         .map(|(name, bucket)| (name.clone(), bucket.definition.clone()))
         .collect();
     for (name, definition) in registers {
-        // The command is refused while partitions move. In that case the internal bucket is updated
-        // by the next `ringfort bucket set` for this register.
+        // The command is refused while partitions move. In that case the refused-states bucket is
+        // updated by the next `ringfort bucket set` for this register.
         let _put_result = state.apply(Command::PutBucket { name, definition });
     }
 
@@ -97,8 +97,8 @@ pub(super) fn after_level_raise(state: &mut State, old_level: FormatLevel) {
         .extend(state.sections.fleets.keys().map(|name| (name.clone(), 0)));
 }
 
-// An old Raft log also holds commands that the old release refused when it applied them. The
-// following checks refuse the same commands during a replay.
+// A Raft log can hold commands that an older release refused when it applied them. The following
+// `check_*` functions refuse the same commands during a replay.
 
 pub(super) fn check_release_offer(state: &State, offered_release: &str) -> Result<(), Refused> {
     if let Some(Member { name, release, .. }) =

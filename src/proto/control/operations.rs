@@ -2,8 +2,9 @@
 //! rollout, and the restart of a node.
 //!
 //! Each command for such an operation carries its details in an audit record. Applying the command
-//! copies them into [`AdminOperations`], so they outlive the audit entry. Clusters below storage format
-//! level 4 cannot store [`AdminOperations`], and derive it from the audit logs.
+//! copies the details into [`AdminOperations`], so they outlive the audit entry. Before format
+//! level 4 (the data formats of release 0.6.0), a cluster cannot store [`AdminOperations`], and
+//! derives it from the audit logs.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +27,8 @@ pub const MIN_RESTART_INTERVAL_MS: u64 = 5_000;
 pub struct AdminOperations {
     /// The admin who created each invite, by the invite's id.
     pub(super) invite_issuers: BTreeMap<u64, IssuingAdmin>,
-    /// The user or token that issued the latest invite for a second site (another cluster), as
-    /// authentication method and name. Cleared when that user or token is removed.
+    /// The authentication method and name of the user or token that issued the latest invite for a
+    /// second site (another cluster). Cleared when that user or token is removed.
     pub(super) site_invite_issuer: Option<(Via, String)>,
     /// The release that an admin last verified, and when. Cleared when the release is cancelled or
     /// its rollout begins.

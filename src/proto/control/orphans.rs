@@ -1,7 +1,7 @@
 //! Rescues the data of orphaned buckets. A bucket is orphaned when a single node loses the Raft log
-//! entry that defines it. Stored objects identify their bucket only by id, so the rescue generates
-//! a name and infers the bucket's kind from the objects. Without a definition, the data would be
-//! deleted.
+//! entry that defines it. The data of an undefined bucket would be deleted, so the rescue creates a
+//! new definition. Stored objects identify their bucket only by id, so the name is generated and
+//! the kind is inferred from the objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,8 +18,9 @@ use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// The maximum number of field names collected per bucket. The names identify the internal bucket
-/// that stores a `map` bucket's strong (linearizable) fields. No map has this many strong fields.
+/// The maximum number of field names collected per bucket. The names are used to recognize an
+/// internal bucket that stores a `map` bucket's strong (linearizable) fields. No map has this many
+/// strong fields.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {
@@ -40,8 +41,8 @@ struct StoredBucket {
 }
 
 impl StoredBuckets {
-    /// Records one stored object of the bucket `id`. Ignores the object if `id` has the change log
-    /// bit or the colocated bit, which mark internal buckets.
+    /// Records one stored object of the bucket `id`. Ignores the object if `id` has
+    /// `CHANGE_LOG_BIT` or `COLOCATED_BIT`, which mark internal buckets.
     pub fn add(&mut self, id: BucketId, object: &Object) {
         if id.0 & (CHANGE_LOG_BIT | COLOCATED_BIT) != 0 {
             return;
@@ -94,8 +95,8 @@ fn infer_kind(object: &Object) -> Option<Kind> {
         object.live_siblings(0).next()?;
         return Some(match object.siblings.as_slice() {
             [_] => Kind::Lww,
-            // A map stores its merge metadata in a second sibling (version of the value) with an
-            // expiry time of 0.
+            // Siblings are the versions stored under one key. A map uses a second sibling, with an
+            // expiry time of 0, for its merge metadata.
             [_, metadata] if metadata.expires_ms == Some(0) => Kind::Map,
             _ => Kind::Siblings,
         });
@@ -166,8 +167,9 @@ impl State {
         adopted_buckets
     }
 
-    /// Finds the existing maps whose strong fields include all fields of `bucket`, and returns the
-    /// smallest of their strong field sets.
+    /// Guesses the strong fields of a lost map from `bucket`, which may be that map's internal
+    /// bucket. Among the existing maps, returns the smallest set of strong fields that includes all
+    /// fields of `bucket`.
     fn matching_strong_fields(&self, bucket: &StoredBucket) -> Option<BTreeSet<String>> {
         let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
         let existing_field_sets = self

@@ -3,9 +3,9 @@
 //! `layout` decides what happens to the node's data.
 //!
 //! The proposing node validates a departure against its own view, such as which Raft voters are up.
-//! Two concurrent departures could each pass that check, yet be unsafe together. So each command
-//! carries the departure count that its proposer has seen. The second command then has a stale
-//! count, is refused, and must be validated again.
+//! Two concurrent departures could each pass that check, yet be unsafe together. So the state
+//! counts departures, and each command carries the count that its proposer has seen. The second
+//! command then has a stale count, is refused, and must be validated again.
 
 use std::collections::BTreeSet;
 

@@ -112,14 +112,15 @@ impl State {
     )]
     pub(super) fn digest_of_replaced_value(&self, command: &Command) -> Option<u64> {
         Some(match command {
-            // An edit of a user sends `SetGroups` and then `SetScopes`. Include the user's scopes
-            // in this digest, so that a conflicting edit is refused at its first command.
+            // An edit of a user sends `SetGroups` and then `SetScopes`. Cover the user's scopes
+            // here too, so that a conflicting edit is refused before half of it is applied.
             Command::SetGroups { name, .. } => {
                 let user_digest = self.definition_digest(Editable::User, name);
                 digest(&(user_digest, self.groups_of(name)))
             }
             // Cover only the fleet's volume (its hourly write limit), not its definition. An app
-            // deployment changes the definition with a `Put` just before it sends `SetVolume`.
+            // deployment changes the definition with a `Put` just before it sends `SetVolume`, so a
+            // digest of the definition would no longer match.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
                 digest(&self.fleet_bytes_per_hour(name))
             }

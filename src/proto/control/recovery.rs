@@ -115,7 +115,8 @@ impl State {
     }
 
     /// Records a recovery or a Raft log repair in both the main audit log and the access audit log.
-    /// The lost log entries may have changed access rights.
+    /// It belongs in the access audit log because the lost Raft entries may have changed access
+    /// rights.
     pub fn audit_recovery(&mut self, author: Attribution, audit_text: String) {
         let record = self
             .is_rule_active(VersionedRule::RecoveriesHaveAuditRecords)
@@ -131,9 +132,9 @@ impl State {
     }
 
     /// Advances all counters past the ids that lost log entries may have issued. The lost entries
-    /// may include recoveries, and each recovery skipped ids too. The number of lost recoveries is
-    /// inferred from `adopted_layout_version`, the highest layout version that the node is known to
-    /// have used.
+    /// may include recoveries, each of which skipped ids, so this skips once more per lost
+    /// recovery. The number of lost recoveries is inferred from `adopted_layout_version`, the
+    /// highest layout version that the node is known to have used.
     pub fn skip_lost_ids(&mut self, adopted_layout_version: u64) {
         for _ in 0..=(adopted_layout_version / LAYOUT_VERSIONS_SKIPPED)
             .saturating_sub(self.recovery_count())

@@ -1,8 +1,8 @@
 //! Validates the definitions of strongly consistent buckets, and maintains the state of registers.
 //!
-//! A register is a bucket of exclusively held ids: each id has at most one holder (a client
-//! program) at a time. The holder gets a fencing token. A register's floor is the lower bound for
-//! its new fencing tokens.
+//! A register is a bucket of named locks, which the API calls ids. Each lock has at most one holder
+//! (a client program) at a time, and the holder gets a fencing token. A register's floor is the
+//! lower bound for its new fencing tokens.
 
 use super::{Bucket, State};
 use crate::applied::Applied;
@@ -100,8 +100,8 @@ impl State {
     }
 
     /// Returns a copy of the register's refused-states bucket, updated to match the register's new
-    /// `definition`. Returns `None` if no update is needed. May start a replica transition in
-    /// `layout`. The caller must store the copy.
+    /// `definition`. Returns `None` if no update is needed. If the replica count or quorums change,
+    /// may start a transition to them in `layout`. The caller must store the copy.
     pub(super) fn redefined_refused_states_bucket(
         &self,
         register_id: BucketId,

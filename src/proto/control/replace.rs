@@ -42,8 +42,8 @@ impl State {
         restore.is_some_and(|restore| restore.closed_buckets.contains(bucket))
     }
 
-    /// Refuses to remove a bucket that is being replaced. Unlike the other buckets that a restore
-    /// has closed, it holds acknowledged writes.
+    /// Refuses to remove a bucket that is being replaced. It still holds acknowledged writes,
+    /// unlike the other buckets that a restore closes.
     pub(super) fn check_not_being_replaced(&self, bucket: &str) -> Result<(), Refused> {
         if !self.is_being_replaced(bucket) {
             return Ok(());

@@ -24,8 +24,9 @@ impl LossyReplay {
         }
     }
 
-    /// Rewrites a logged command so that it has its original effect on `state`. Dropping its
-    /// precondition is safe: the leader logged the command only if the precondition held.
+    /// Rewrites a logged command so that it has its original effect on `state`. This drops the
+    /// command's precondition, unless the command creates a resource. Dropping it is safe: the
+    /// leader logged the command only if the precondition held.
     pub fn adapt(&self, state: &State, mut command: Command) -> Command {
         if let Command::Audited { command, .. } = &mut command {
             **command = self.adapt(state, Command::clone(command));
@@ -74,7 +75,7 @@ impl LossyReplay {
     }
 }
 
-/// Returns the version number that an edit of `document` must name as its base. This is the last
+/// Returns a base version number with which an edit of `document` is accepted. This is the highest
 /// version scheduled for the future, or else the version now in effect, or else 0.
 fn base_version_number(document: &Document, now_ms: u64) -> u64 {
     let last_scheduled_number = document

@@ -7,8 +7,8 @@
 //! replaced; see [`super::replace`].
 //!
 //! A restore is recorded as a hidden, empty bucket (the marker), because every Ringfort release can
-//! store and replicate a bucket. The record is encoded in the marker's `csv_columns` list, as in
-//! `["2/7", "=TIME", "a", "b"]`. The first column is the attempt (`NODE/NUMBER`). The column
+//! store and replicate a bucket. The marker's `csv_columns` list is repurposed to hold the record,
+//! as in `["2/7", "=TIME", "a", "b"]`. The first column is the attempt (`NODE/NUMBER`). The column
 //! `=TIME` identifies the backup by its creation time, and is present only once some buckets are
 //! open. The other columns name the closed buckets.
 
@@ -52,8 +52,8 @@ pub struct UnfinishedRestore {
     pub opened_backup_time: Option<String>,
 }
 
-/// A step of a restore. These commands need storage format level 4. They are stored in the Raft
-/// log, so variants are appended, never reordered.
+/// A step of a restore. These commands need format level 4 (the data formats of release 0.6.0).
+/// They are stored in the Raft log, so variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreCommand {
     /// Marks the cluster as a restored copy, which contacts no external server. See
@@ -90,8 +90,8 @@ pub enum RestoreStart {
     New,
     /// Continues an earlier, interrupted attempt.
     Resume(UnfinishedRestore),
-    /// Starts without recording the restore. The restored buckets reach the bucket limit exactly,
-    /// which leaves no room for the marker bucket.
+    /// Starts without recording the restore. The restore brings the cluster to exactly
+    /// `BUCKETS_MAX` buckets, which leaves no room for the marker bucket.
     WithoutMarker,
 }
 
@@ -200,8 +200,9 @@ impl UnfinishedRestore {
     pub fn open_buckets_command(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
         let mut new_record = self.clone();
         new_record.closed_buckets.retain(stays_closed);
-        // Also end the restore if the only closed bucket left is the one to be replaced. Its
-        // staging bucket was abandoned, and ending the restore reopens the original.
+        // End the restore if no bucket stays closed, or only the bucket to be replaced. In the
+        // second case, the staging bucket with the new content was abandoned, and ending the
+        // restore reopens the original.
         if new_record
             .closed_buckets
             .iter()

@@ -76,10 +76,11 @@ pub fn may_revoke_rights(old: &Settings, new: &Settings) -> bool {
 }
 
 /// Returns the OIDC settings that determine this user's scopes, joined into one string. Returns an
-/// empty string for a non-OIDC user, or below storage format level 4.
+/// empty string for a non-OIDC user, or below format level 4 (the data formats of release 0.6.0).
 ///
-/// Sign-in links and invites record this string, and become invalid when it changes. They cannot
-/// rely on the user's stored scopes, which are refreshed only at sign-in.
+/// The sign-in links and invites that this user issues record a hash of this string, and become
+/// invalid when it changes. Checking the user's stored scopes would not be enough, because those
+/// are refreshed only at sign-in.
 pub fn oidc_settings_snapshot(state: &State, user: &User) -> String {
     if !user.is_oidc_user() || state.level() < FormatLevel::FOUR {
         return String::new();
@@ -126,8 +127,9 @@ pub fn parse_groups(claims: &Value, claim_name: &str) -> Option<BTreeSet<String>
             .try_fold(claims, |inner, name| inner.get(name))
     })?;
 
-    // The provider Zitadel sends an object that maps each role to an object of granting
-    // organisations. Any other value, such as `false`, makes the whole claim unsupported.
+    // The provider Zitadel sends roles as object keys. Each value is an object that lists the
+    // organisations granting the role. If a role has any other value, such as `false`, the whole
+    // claim is unsupported.
     if let Some(roles) = claim_value.as_object() {
         return roles
             .iter()
@@ -168,7 +170,8 @@ pub fn groups_from_claims(
         return Err(GroupsClaimError::Unverified);
     }
 
-    // If a person has more than 200 groups, Microsoft Entra ID sends a link to its own API instead.
+    // If a person has more than 200 groups, Microsoft Entra ID omits them and sends a link to its
+    // own API.
     let has_groups_link = claim_sets.iter().any(|claims| {
         claims
             .get("_claim_names")
@@ -196,7 +199,7 @@ pub fn name_from_claims(claim_sets: &[Value]) -> Option<&str> {
     })
 }
 
-/// Whether many providers let people change this claim themselves.
+/// Whether users can typically edit this claim themselves at their identity provider.
 pub fn is_user_editable_claim(claim: &str) -> bool {
     [
         "email",

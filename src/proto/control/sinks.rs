@@ -257,8 +257,9 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Adds and removes change logs to match the sinks. Then raises each partition's epoch (its
-    /// layout version), so that a write in flight restarts and sees the current sinks.
+    /// Adds and removes change logs to match the sinks. Then raises each partition's epoch (the
+    /// layout version of its last change). A write in flight then has a stale epoch, so it restarts
+    /// and sees the current sinks.
     fn reconcile_change_logs(&mut self) {
         let buckets: Vec<_> = self
             .user_buckets()
@@ -323,8 +324,8 @@ impl State {
     pub(super) fn prepare_sinks_for_removal(&mut self, bucket: &str) -> Result<(), Refused> {
         let sink_names: Vec<String> = self.sinks_of(bucket).cloned().collect();
 
-        // A retried restore removes its closed buckets, and then recreates them and their sinks
-        // from the backup.
+        // Allow the removal, because a retried restore removes its closed buckets. It then
+        // recreates them and their sinks from the backup.
         if self.is_closed_by_restore(bucket) {
             for sink in &sink_names {
                 self.detach_closed_bucket(sink, bucket)?;

@@ -68,8 +68,8 @@ impl State {
                 *self = new_state;
                 Ok(Applied::Created)
             }
-            // Ignore the offset unless this site dials the connection. Only the dialing site
-            // adjusts its timestamps to the other site's clock.
+            // Ignore the offset unless this site is the one that opens (dials) the connection. Only
+            // that site adjusts its timestamps to the other site's clock.
             SiteCommand::SetClockOffset { .. }
                 if self.site_link().and_then(Link::dial_config).is_none() =>
             {
@@ -173,8 +173,8 @@ impl State {
     pub fn may_overwrite_other_site(&self, terms: &LinkTerms, bucket: &str) -> bool {
         let is_written_by_objects =
             |app: &DeclaredBuckets| !app.object_buckets.is_empty() && app.all.contains(bucket);
-        // Detect a full restore by its recorded time. A restore of individual buckets records no
-        // time, but it suspends the app.
+        // A full restore sets `last_full_restore_ms`. A restore of individual buckets does not, but
+        // it suspends the app, which `is_app_held` detects.
         (self.sections.last_full_restore_ms > 0 || self.is_app_held())
             && terms.direction.sends()
             && self
@@ -276,7 +276,8 @@ impl State {
                 None,
                 false,
             )?;
-            // If this site is still linked but the other site is not, send all data again.
+            // If this site still has the link but the other site has lost or removed it, send all
+            // data again.
             if is_remote_unlinked && self.site_link().is_some() {
                 self.apply_to_sinks(sink::SinkCommand::StartFullCopy {
                     name: SITE_SINK_NAME.to_owned(),

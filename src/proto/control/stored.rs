@@ -1,9 +1,9 @@
 //! The on-disk encoding of the control state. It starts with the base fields, which serde's derived
-//! code encodes. They are followed by the state of the rolling upgrade (`update`), the scheduled
+//! code encodes. They are followed by the state of the rolling upgrade (`upgrade`), the scheduled
 //! tasks and the sections. A section is a later addition to the state, stored under a numeric tag.
 //!
 //! ```text
-//! [the base fields] [update] [tasks] [sections: a list of (tag, bytes)]
+//! [the base fields] [upgrade] [tasks] [sections: a list of (tag, bytes)]
 //! ```
 //!
 //! Unused sections are omitted, and so are unused trailing parts. An older release can therefore
@@ -388,8 +388,9 @@ impl<'de> Visitor<'de> for StateVisitor {
         let BaseFields(state) = parts
             .next_element()?
             .ok_or_else(|| A::Error::custom("no state"))?;
-        // Collect the rest as raw bytes first, because reading a byte fails only at the end of the
-        // input. `decode_tail` can then distinguish a missing part from a corrupt part.
+        // Decoding a part directly would fail both when it is missing and when it is corrupt. So
+        // collect the rest as raw bytes, which stops only at the end of the input. `decode_tail`
+        // can then tell the two cases apart.
         let tail: Vec<u8> = std::iter::from_fn(|| parts.next_element().ok().flatten()).collect();
         decode_tail(state, &tail)
             .ok_or_else(|| A::Error::custom("the end of the control state does not decode"))

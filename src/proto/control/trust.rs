@@ -186,9 +186,9 @@ impl State {
         })
     }
 
-    /// Whether `node` must send [`TrustCommand::Pin`]. A pinned node must send it again after the
-    /// last unpinned member is removed, because the removal itself does not start the enforcement
-    /// of pins.
+    /// Whether `node` must send [`TrustCommand::Pin`]. This can be true for a node that is already
+    /// pinned: removing the last unpinned member does not start the enforcement of pins, so another
+    /// `Pin` must start it.
     pub fn must_pin_key(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()
@@ -197,8 +197,8 @@ impl State {
     }
 
     /// Whether a member may admit a new node while it uses the authority with this hash. The new
-    /// node would receive the same authority, so the old authority is refused during
-    /// [`TrustStep::Switch`].
+    /// node receives the authority of the member that admits it. So during [`TrustStep::Switch`], a
+    /// member that still uses the old authority must not admit nodes.
     pub fn may_admit_with_authority(&self, authority_hash: [u8; 32]) -> bool {
         self.sections
             .trust
@@ -322,7 +322,8 @@ impl State {
         }
 
         if step == TrustStep::Switch {
-            // Unused invites name the old authority, so they can no longer admit a node.
+            // Drop the unused invites. They name the old authority, so they can no longer admit a
+            // node.
             self.invites.retain(|_, invite| invite.used_by.is_some());
         }
 

@@ -1,6 +1,7 @@
 //! Warns about access grants that match nothing. A token or a fleet (a group of devices) is granted
 //! access to *areas*. An area is a bucket, a key prefix, a document or a sink (a destination for
-//! change events). A missing resource may still be created, but usually its name is mistyped.
+//! change events). A grant may name a resource that will be created later, but usually such a name
+//! is a typo.
 
 use super::State;
 use crate::access::fleet::{self, FleetDefinition};

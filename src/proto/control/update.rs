@@ -179,8 +179,8 @@ impl Update {
 
     /// Whether `release` has *settled*, which means that it can no longer be rolled back.
     ///
-    /// The result is true only if the recorded rollout is from or to `release`. A stale state can
-    /// therefore cause a false negative, but never a false positive.
+    /// The result is false for a release that the recorded rollout does not mention. A stale state
+    /// lacks the newer rollouts, so it can cause a false negative, but never a false positive.
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
             let rollback_target = if rollout.is_rollback {
@@ -211,7 +211,8 @@ impl Rollout {
             !runs_previous_release && !release::is_newer(&self.release, local.running_release);
 
         // Machines roll back from a bad release one at a time, in the order of their ids. After its
-        // restart, a machine announces which release it runs. The next machine then starts.
+        // restart, a machine announces which release it runs. Only then does the next machine take
+        // its turn.
         let is_next_to_roll_back = || {
             let runs_bad_release = |(id, member): &(&NodeId, &Member)| {
                 let is_down_or_failed = local.down_nodes.contains(id)
@@ -297,7 +298,8 @@ impl Rollout {
             }
             _ if local.has_release => RolloutAction::Report(MachineProgress::Ready),
             // This machine may have joined with an older release after the rollout was finalized.
-            // It cannot update itself, because the rollout has no file to download.
+            // It cannot update itself, because the release was installed manually and there is no
+            // file to download.
             _ if self.stage == Stage::Finalized && self.file.is_none() => RolloutAction::Wait,
             _ => RolloutAction::Fetch,
         }
@@ -359,7 +361,8 @@ impl Rollout {
         std::mem::swap(&mut self.release, &mut self.previous_release);
         std::mem::swap(&mut self.file, &mut self.previous_file);
 
-        // Retain the progress of a restarting machine, so that the other machines wait for it.
+        // Clear all progress except that of a restarting machine, so that the other machines wait
+        // for that machine.
         self.machine_progress
             .retain(|_, progress| *progress == MachineProgress::Updating);
 

@@ -2,9 +2,10 @@
 //! fewer than three members has one voter. Any other cluster has three voters, in different zones
 //! if possible. All other members are learners, which replicate the state but do not vote.
 //!
-//! A voter is replaced only if it is leaving, was removed, or has been down for [`VOTER_DOWN_TIMEOUT_MS`].
-//! Its successor is a learner that has caught up with the log. Changes happen one at a time. The
-//! group never has exactly two voters, because the failure of either would cost it its majority.
+//! A voter is replaced only if it is leaving, was removed, or has been down for
+//! [`VOTER_DOWN_TIMEOUT_MS`]. Its successor is a learner that has caught up with the log. Changes
+//! happen one at a time. The group never has exactly two voters, because the failure of either
+//! would cost it its majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -102,11 +102,11 @@ pub enum DiagnosisQuery {
     App(crate::app::AppRequest),
     /// Requests the network addresses that the node may connect to.
     OutboundAddresses,
-    /// Requests the key and the certificate of the new certificate authority (CA). The value is the
-    /// SHA-256 that identifies the CA.
+    /// Requests the key and the certificate of the new certificate authority (CA) while the
+    /// cluster's CA is being replaced. The value is the SHA-256 that identifies the new CA.
     NewCa([u8; 32]),
-    /// Requests the part with this number of the node's history of request outcomes. The history is
-    /// split so that each part fits into a message.
+    /// Requests one part, by index, of the node's history of request outcomes. The history is split
+    /// so that each part fits into a message.
     OutcomeHistoryPart(u8),
     /// Requests the node's slowest requests, and its busiest keys and resources.
     Load,
@@ -130,7 +130,7 @@ pub enum DiagnosisQuery {
     /// Requests the node's last status report (check-in) to the software vendor's server.
     LastCheckIn,
     /// Requests a chunk of a file in the node's backup directory. The node must run release 0.6.0
-    /// or later (format level 4).
+    /// or later.
     BackupChunk {
         name: String,
         offset: u64,
@@ -141,8 +141,8 @@ pub enum DiagnosisQuery {
         user: String,
         id: String,
     },
-    /// Requests the app package with this SHA-256. The node has only the package of its latest
-    /// deployment plan.
+    /// Requests the app package with this SHA-256. The node keeps only the package for which it
+    /// most recently planned a deployment.
     PlannedPackage(String),
     /// Requests summaries of the crash reports that were created since this wall time.
     CrashesSince(u64),
@@ -159,7 +159,7 @@ pub enum DevicesRequest {
     /// Requests a sample of the named fleet's devices, to estimate how many there are. `None` means
     /// all fleets.
     Sample(Option<String>),
-    /// Removes a device's last contact. The node must run release 0.6.0 or later (format level 4).
+    /// Removes a device's last contact. The node must run release 0.6.0 or later.
     Forget { fleet: String, id: String },
 }
 

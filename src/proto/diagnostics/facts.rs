@@ -27,9 +27,9 @@ pub struct AlarmFacts {
     /// The name of the machine, if a machine has raised the alarm about itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// A hash of the letters in the cause's text. It ignores numbers, so that the same cause has
-    /// the same hash on all machines. Null if the cause is unknown because gossip has delivered
-    /// only the alarm's code.
+    /// A hash of the text that describes the alarm's cause. Only letters are hashed, so that
+    /// machines reporting the same cause with different numbers get the same hash. Null if the text
+    /// is unknown because gossip has delivered only the alarm's code.
     pub digest: Option<u32>,
 }
 

@@ -36,9 +36,9 @@ impl Stamp {
         Self(Self::start_of_ms(wall_ms).0.max(self.0.saturating_add(1)))
     }
 
-    /// Returns zero if `self` is far ahead of `wall_ms`, and `self` if it is not. This handles a
-    /// wall clock that was set far back. Without the reset, all log lines would have the same wrong
-    /// date until the wall clock caught up.
+    /// Returns the zero timestamp if `self` is far ahead of `wall_ms`, and `self` if it is not.
+    /// This handles a wall clock that was set far back. Without the reset, all log lines would have
+    /// the same wrong date until the wall clock caught up.
     #[must_use]
     pub fn reset_if_ahead_of(self, wall_ms: u64) -> Self {
         if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) {

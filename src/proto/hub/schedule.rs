@@ -12,7 +12,7 @@ pub struct Intervals {
     /// The regular interval between contacts.
     pub regular_ms: u64,
     /// The delay from the start of the process to the first contact. Without it, a node that
-    /// restarts often would contact the vendor at every start, however long the interval is.
+    /// restarts often would contact the vendor at every start, however long `regular_ms` is.
     pub initial_delay_ms: u64,
     /// The shortened interval that applies when the site has a change to report.
     pub after_change_ms: u64,

@@ -1,13 +1,13 @@
-//! Compares the version numbers of offered software. The offers come from the vendor's server (the
-//! hub), which implements the same order in `compare` in `docs/examples/hub/app.js`. Both
+//! Compares the version numbers of the software that the vendor's server (the hub) offers. The hub
+//! must sort versions the same way: see `compare` in `docs/examples/hub/app.js`. Both
 //! implementations are tested with the same list of versions.
 //!
 //! A version is `[v]NUMBER[.NUMBER]…[-LABEL][+BUILD]`. Missing numbers count as 0. A version with a
 //! label is a pre-release. Digits in a label compare as numbers. The build is ignored. Text in any
 //! other form cannot be compared.
 
-/// Numbers are padded to this many digits, so that they compare correctly as text. No number is
-/// longer, because no whole version is.
+/// Numbers are padded to this many digits, so that they compare correctly as text. This width is
+/// enough, because a whole version string is never longer.
 const NUMBER_WIDTH: usize = 64;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -14,9 +14,9 @@ pub const ENCRYPTED_SUFFIX: &str = ".age";
 /// A backup that is dated at most this far in the future still counts as the newest. So a small
 /// clock correction causes no extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// A longer gap since the last backup suggests that the clock is far ahead. Values would then
-/// wrongly seem expired, and be missing from the new backup. So no old backup is deleted after such
-/// a gap.
+/// If the gap since the last backup exceeds this and a scheduled backup was missed, no old backup
+/// is deleted. Such a gap suggests that the clock is far ahead. Values would then wrongly seem
+/// expired, and be missing from the new backup.
 const PLAUSIBLE_GAP_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup of this cluster that this node has written.
@@ -100,8 +100,8 @@ impl<Dir> Schedule<Dir> {
             .collect()
     }
 
-    /// Whether a backup has been missed since `last_success_ms`. That is the case after 2.5
-    /// intervals, which include half an interval for writing the backup.
+    /// Whether a backup has been missed since `last_success_ms`. A backup counts as missed after
+    /// 2.5 intervals. The half interval allows for the time that writing a backup takes.
     pub fn has_missed_backup(&self, last_success_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(last_success_ms)
             > 2 * millis(self.interval) + millis(self.interval) / 2

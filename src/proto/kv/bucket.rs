@@ -21,7 +21,7 @@ pub enum Kind {
     /// Strongly consistent: the replicas agree on each write through Paxos.
     Strong,
     /// Strongly consistent keys that assign each unique id, such as a user name, to at most one
-    /// holder. Only the `register` feature writes them.
+    /// holder. Only the `register` feature, which hands out these ids, writes the keys.
     Register,
     /// JSON objects whose fields merge: see `kv::map`.
     Map,

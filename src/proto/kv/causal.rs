@@ -23,9 +23,10 @@ impl Actor {
     /// Derives a separate actor for the writes to `bucket`, so that a recreated bucket never
     /// repeats a key's old dots.
     ///
-    /// Write counters are per partition. A recreated bucket has a new id, which moves each key to a
-    /// different partition, whose counter may be lower. A repeated dot would repeat an ETag. It
-    /// would also let an old object from a linked (replicating) cluster hide new writes.
+    /// Write counters are per partition. A recreated bucket has a new id, which can move a key to a
+    /// partition with a lower counter. With the same actor, the key could then get one of its old
+    /// dots again. That would repeat an ETag. Also, an old object that arrives from another cluster
+    /// would already cover the dot, so a merge would drop the new write.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {
@@ -134,8 +135,8 @@ impl Context {
         self.runs.0.len() + self.single_dots.len()
     }
 
-    /// Adds a write and all earlier writes of its actor. Only that actor may call this, because no
-    /// other actor is certain to have seen all of those writes.
+    /// Adds a write and all earlier writes of its actor. Use this only if all of those writes have
+    /// been seen, which is always true for the actor itself.
     pub fn add_run(&mut self, dot: Dot) {
         self.runs.add(dot);
         self.single_dots
@@ -150,7 +151,7 @@ impl Context {
         }
     }
 
-    /// The sum of the counters of all runs. The sum grows as a context's runs cover more writes.
+    /// The sum of the counters of all runs. It grows whenever the runs cover more writes.
     pub fn counter_sum(&self) -> u64 {
         self.runs
             .0

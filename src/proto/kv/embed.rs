@@ -7,8 +7,8 @@ use serde_json::value::RawValue;
 /// The maximum nesting depth of an embedded value. The JSON parser of .NET accepts 64 levels, and
 /// the enclosing response uses some of them.
 pub const DEPTH_MAX: usize = 50;
-/// The maximum length of a number. Python rejects 4,301 digits, and Java's Jackson rejects 1,001.
-/// No sensor reading needs 100.
+/// The maximum length of a number. Python accepts at most 4,300 digits, and Java's Jackson at most
+/// 1,000. Real data, such as a sensor reading, needs far fewer than 100.
 pub const NUMBER_BYTES_MAX: usize = 100;
 /// The maximum number of digits in an exponent. PostgreSQL rejects five digits, even in a negative
 /// exponent.

@@ -1,6 +1,6 @@
 //! Forwards a write to an owner (a replica) of its key, because only an owner may create a new
-//! version of the key. A forwarded write is never forwarded again, which limits the number of nodes
-//! that can apply it.
+//! version of the key. An owner never forwards a write that was forwarded to it, which limits the
+//! number of nodes that can apply it.
 //!
 //! An owner confirms receipt immediately, and then has half of the remaining time to send the
 //! result. If the confirmation or the result times out, the write is sent to the next owner. Both
@@ -8,8 +8,8 @@
 //! duplicate. The exception is a counter increment in a `map` bucket, which would count twice. Such
 //! writes use [`WriteForwarder::at_most_once`].
 //!
-//! An owner that timed out is *overdue*: it may only be slow, and its result is still accepted. So
-//! when no other owner is left, the forwarding node waits a while longer for that result.
+//! An owner that timed out is *overdue*: it may only be slow, and its result is still accepted.
+//! When no other owner is left to try, the forwarding node waits a while longer for that result.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,8 +20,8 @@ use crate::mutant::Mutant;
 
 /// How long an owner may take to confirm receipt: several round trips on a slow link.
 pub const RECEIPT_TIMEOUT_MS: u64 = 100;
-/// The minimum time from the start of forwarding until overdue owners are abandoned. It equals the
-/// time that a write waits for its quorum.
+/// How long to wait for an overdue owner when no other owner is left, counted from the start of
+/// forwarding. It equals the time that a write waits for its quorum.
 const OVERDUE_WAIT_MS: u64 = QUORUM_WAIT_MS;
 
 /// A response from an owner, or the failure to reach that owner.

@@ -90,7 +90,8 @@ impl Type {
 }
 
 /// Encodes a number as sortable bytes. The first part is the nearest `f64`. The second part is the
-/// rounding error if the number is an integer, so that all 64-bit integers stay distinct.
+/// rounding error for an integer, and 0 for any other number. It keeps large 64-bit integers
+/// distinct even if they round to the same `f64`.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the float of a whole number is whole, and fits as that does"
@@ -150,8 +151,8 @@ impl Index {
         checksum::sha256_u64(&[&postcard::to_vec(self).unwrap_or_default()]).max(1)
     }
 
-    /// The encoded values of the indexed field. They come from each sibling (concurrent value of
-    /// the key) that is uncompressed and not deleted or expired at `now_ms`.
+    /// The encoded values of the indexed field. They come from all siblings (concurrent values of
+    /// the key), except those that are compressed, deleted, or expired at `now_ms`.
     fn encoded_values(&self, object: &Object, now_ms: u64) -> BTreeSet<Vec<u8>> {
         let uncompressed_siblings = object
             .siblings
@@ -373,8 +374,8 @@ pub struct SearchRequest {
 pub struct Candidates {
     pub positions: Vec<Blob>,
     /// The last position that the scan covered, or `None` if the scan reached the end. `positions`
-    /// is complete up to and including it. This position may reveal a key that the client is not
-    /// allowed to see.
+    /// is complete up to and including it. It may contain a key that the client is not allowed to
+    /// see, so do not reveal it.
     pub scanned_through: Option<Blob>,
 }
 
@@ -431,7 +432,7 @@ pub enum IndexResponse {
     Building(Partitions),
     /// The node does not own these partitions, or cannot read them.
     Unavailable(Partitions),
-    /// The partitions that are already built, with one set for each index in request order. The
-    /// string is the error that blocks the build, if any.
+    /// For each requested index, in request order, the partitions for which the index is already
+    /// built. The string is the error that blocks the build, if any.
     Progress(Vec<Partitions>, Option<String>),
 }

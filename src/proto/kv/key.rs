@@ -1,5 +1,5 @@
 //! Validates user keys and bucket names. Also defines the *index key*, under which a node's storage
-//! index holds a stored object.
+//! engine stores an object. It is unrelated to secondary indexes.
 //!
 //! ```text
 //! index key = [partition: u8][bucket: u32 big-endian][key: 1 to 1024 bytes]
@@ -67,8 +67,8 @@ pub fn is_internal_bucket(name: &str) -> bool {
     name.starts_with('~')
 }
 
-/// The key of an object in the index. The partition comes first, so that each partition is one
-/// contiguous range of keys.
+/// The key of an object in the node's storage engine. The partition comes first, so that each
+/// partition is one contiguous range of keys.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IndexKey(SmallVec<u8, 32>);
 
@@ -108,7 +108,7 @@ impl IndexKey {
     }
 
     /// Wraps an index key that this node validated before storing it. The partition is not checked
-    /// again, because hashing the key would double the cost of using it.
+    /// again, because that check hashes the key, which would double the cost of processing the key.
     pub fn from_validated(bytes: &[u8]) -> Self {
         Self(SmallVec::from(bytes))
     }

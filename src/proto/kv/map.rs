@@ -48,8 +48,8 @@ pub const ITEMS_MAX: usize = 1000;
 pub const BYTES_MAX: usize = 256 * 1024;
 /// The maximum number of idempotency keys that one record stores for deduplication.
 pub const IDEMPOTENCY_KEYS_MAX: usize = 256;
-/// The maximum number of actors (writers) in a client's causal context. The context must fit into
-/// an HTTP header.
+/// The maximum number of actors (writers) in a client's causal context, the set of writes that the
+/// client has seen. The context must fit into an HTTP header.
 const CONTEXT_ACTORS_MAX: usize = 128;
 const FORMAT_VERSION: u8 = 1;
 
@@ -63,8 +63,8 @@ pub enum AddNotePolicy {
     NoNotes,
     /// A note is dropped together with the deduplication record of its request.
     DropWithDedupRecord,
-    /// A note outlives the deduplication record of its request. A replica that was unreachable may
-    /// still deliver a duplicate of the request.
+    /// A note outlives the deduplication record of its request. The note is still needed if an
+    /// unreachable replica has applied the same request, and is merged later.
     OutliveDedupRecord,
 }
 
@@ -73,7 +73,8 @@ pub enum AddNotePolicy {
 struct MapRecord {
     #[serde(with = "record::flat")]
     root: Field,
-    /// The timestamp of the latest write that was not a deletion, and the expiry time that it set.
+    /// The timestamp of the latest write that was not a deletion, and the record's expiry time as
+    /// set by that write.
     expiry: Option<(Stamp, Option<u64>)>,
 }
 
@@ -414,9 +415,9 @@ pub fn integer_write_kinds(object: &Object) -> (bool, bool) {
     flags
 }
 
-/// The time until which a deleted record must be retained because it has *resets*. A reset marks a
-/// counter's removal, so that a concurrent add cannot restore the old value. `None` if the object
-/// is not a deleted record or has no resets.
+/// The time until which a deleted record must be retained because it has *resets*. A reset is an
+/// item that marks a counter's removal. It keeps a concurrent add from restoring the counter's old
+/// value. `None` if the object is not a deleted record or has no resets.
 pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
     latest_write(object)?;
     if object.siblings.first()?.content != Content::Tombstone {
@@ -434,8 +435,9 @@ pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
 }
 
 /// The record's visible sibling, for delivery to an external system by a sink (a change exporter).
-/// The node id in its dot is replaced with the sum of the context's write counters. So at equal
-/// timestamps, the record that has seen more writes has the higher version.
+/// The node id in its dot is replaced with the sum of the context's write counters. Versions
+/// compare by timestamp and then by dot. So at equal timestamps, the record that has seen more
+/// writes has the higher version.
 pub fn sink_version(object: &Object) -> Option<Sibling> {
     let visible = object.siblings.first()?;
     let actor = Actor {
@@ -556,8 +558,8 @@ fn top_level_fields(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
 }
 
 /// Combines a record and its strong fields into one value. `strong_names` lists the names of the
-/// strong fields. The record's own fields with these names are omitted. Replication from another
-/// cluster can create such fields.
+/// strong fields. If `record` has fields with these names, they are omitted. Replication from
+/// another cluster can put such fields into `record`.
 pub fn with_strong_fields(
     record: Option<&Object>,
     strong_object: Option<&Object>,

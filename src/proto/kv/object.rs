@@ -74,7 +74,7 @@ pub fn check_content_type(content_type: &str) -> Result<(), BadContentType> {
 pub enum Content {
     Value {
         /// The `Content-Type` that the client sent, which may be empty. Any `Content-Encoding` is
-        /// appended to it: see [`content_encoding`].
+        /// appended to it: see the module `coding`.
         content_type: String,
         body: Blob,
     },
@@ -212,8 +212,8 @@ impl Object {
     }
 
     /// The highest timestamp in the object. After the object is purged (removed from disk), new
-    /// versions of the key must exceed it. Deduplication records are included, because they alone
-    /// hold the deletion timestamp of a strongly consistent key.
+    /// versions of the key must exceed it. Deduplication records are included, because a strongly
+    /// consistent key stores the timestamp of its deletion only there.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.siblings
             .iter()
@@ -317,9 +317,9 @@ pub enum Condition {
     Absent,
     /// `If-Match`: one of these ETags matches. `*` matches any value.
     MatchesEtag(Vec<String>),
-    /// Every stored version must have a lower timestamp than this one. Unless the key is strongly
-    /// consistent, the new version gets this timestamp. Requires the cluster's data format level to
-    /// be at least 4.
+    /// Every stored version must be older than the given timestamp. The new version gets the given
+    /// timestamp, unless the key is strongly consistent. Requires the cluster's data format level
+    /// to be at least 4.
     OlderThan(Stamp),
 }
 
@@ -350,11 +350,12 @@ pub struct Update {
 }
 
 impl Update {
-    /// Omits the deduplication record, for an operation that no node will apply a second time. On a
-    /// busy key, these records would add the size of a small value to every message and disk write.
+    /// Omits the deduplication record. Call this if no node will apply the operation a second time.
+    /// On a busy key, the records would take as much space as a small value, in every message and
+    /// disk write.
     ///
-    /// Two operations still get a record: one with an idempotency key, and a deletion. A deletion's
-    /// record also delays the purge of its tombstone.
+    /// Deletions and operations with an idempotency key still get a record. A deletion needs its
+    /// record to delay the purge of the tombstone.
     pub fn mark_as_never_repeated(&mut self) {
         if !self.has_idempotency_key && self.action != Action::Delete {
             self.dedup_until_ms = None;
@@ -393,8 +394,9 @@ pub struct NewVersion {
 pub struct DedupClock {
     pub now_ms: u64,
     /// Whether the node has just started. The stored expiry times may then refer to the monotonic
-    /// clock of the previous process. So all records count as valid, and no retry applies twice.
-    /// However, records that appear expired do not count towards the limit on idempotency keys.
+    /// clock of the previous process. So every record deduplicates, even if it appears expired.
+    /// However, a record that appears expired never causes a write to be refused for having too
+    /// many idempotency keys.
     pub has_just_started: bool,
 }
 

@@ -2,10 +2,10 @@
 //! key with its stored object. This module also chooses the owners to query for each partition.
 //! `kv::list` sends the requests.
 //!
-//! For each partition, a listing queries a read quorum of the fully synced owners. Each owner sends
-//! its rows in key order. The rows include tombstones, so an owner that missed a deletion cannot
-//! bring the key back. A key is emitted once every queried owner has reached or passed it. The
-//! emitted row is the merge of those owners' copies.
+//! For each partition, a listing queries a read quorum of the owners that have finished copying the
+//! partition. Each owner sends its rows in key order. The rows include tombstones, so an owner that
+//! missed a deletion cannot bring the key back. A key is emitted once every queried owner has
+//! reached or passed it. The emitted row is the merge of those owners' copies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -264,7 +264,7 @@ impl KeyedObject {
 
         match kind {
             // These kinds merge without the causal context, because the highest timestamp or Paxos
-            // ballot wins. Maps do need it, but are only ever merged from whole rows.
+            // ballot wins. Maps do need the context, but their brief rows are never merged.
             Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
                 object = Object {
                     siblings: object.siblings,
@@ -272,9 +272,9 @@ impl KeyedObject {
                 }
             }
             Kind::Siblings => {
-                // Clear each deduplication record's client context, to save space. A merge only
-                // needs to know whether the context is present, which decides the records that it
-                // drops first.
+                // Clear each deduplication record's client context, to save space. The context
+                // stays `Some`, because a merge reads `Some` as "has an idempotency key" when it
+                // chooses the records to drop.
                 for client_context in object
                     .dedup_records
                     .iter_mut()

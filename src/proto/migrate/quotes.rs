@@ -24,8 +24,8 @@ pub fn remove_from_alarm(text: &mut String) {
     }
 }
 
-/// Removes the quotes from a crash report's event log. Each event starts a row with a timestamp. A
-/// quote that contains line breaks continues in rows without a timestamp.
+/// Removes the quotes from a crash report's event log. The first row of each event begins with a
+/// timestamp. A quote that contains line breaks continues in rows without a timestamp.
 pub fn remove_from_events(rows: &mut Vec<String>) {
     let has_timestamp = |row: &String| {
         row.split(' ')

@@ -1,7 +1,7 @@
-//! Decides how to raise a cluster's data format level to [`FormatLevel::OLDEST`], the oldest supported
-//! level. This is needed if the cluster last ran a release with a lower level. Every node runs
-//! these steps, which are idempotent. A peer may still run release 0.5.0, so the steps use only
-//! Raft commands that 0.5.0 applies in the same way.
+//! Decides how to raise a cluster's data format level to [`FormatLevel::OLDEST`], the oldest
+//! supported level. This is needed if the cluster last ran a release with a lower level. Every node
+//! runs the steps that `next_step` returns, which are idempotent. A peer may still run release
+//! 0.5.0, so the steps use only Raft commands that 0.5.0 applies in the same way.
 
 use crate::control::members::{Announcement, ClusterChange, Member};
 use crate::control::update::{MachineProgress, Rollout, UpdateCommand};
@@ -13,7 +13,8 @@ use ringfort_base::release::{self, OLDEST_PEER};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RaiseStep {
     Done,
-    /// Wait for the given member, which may still announce a supported release.
+    /// Wait for the given member. It last announced an unsupported release, but may be about to
+    /// announce a supported one.
     WaitFor(NodeId),
     /// The given member is live and runs an older release than this node. So an operator may still
     /// roll back the upgrade.
@@ -30,9 +31,9 @@ pub enum Liveness {
     Down,
 }
 
-/// Returns the next step towards [`FormatLevel::OLDEST`]. `state` must be up to date: with a stale state,
-/// the step could wrongly finish an upgrade that started later. The caller must ensure that no live
-/// member runs an unsupported release.
+/// Returns the next step towards [`FormatLevel::OLDEST`]. `state` must be up to date: a step based
+/// on a stale state could wrongly finalize a rolling upgrade that has started since. The caller
+/// must ensure that no live member runs an unsupported release.
 pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
     let Some(target_level) = FormatLevel::OLDEST.to_stored() else {
         return RaiseStep::Done;
@@ -52,9 +53,10 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         return RaiseStep::WaitFor(*node);
     }
 
-    // Announce a supported release on the member's behalf. The member may be gone for good, or
-    // unable to announce its release, and must not block the other nodes from serving data. If it
-    // returns with its old binary, the other nodes refuse it.
+    // If a member is still recorded with an unsupported release, announce a supported release on
+    // its behalf. The member may be gone for good, or unable to announce its release. It must not
+    // block the other nodes from serving data. If it returns with its old binary, the other nodes
+    // refuse it.
     if let Some((node, member)) = unsupported_members.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement {
@@ -98,7 +100,7 @@ fn end_unfinished_upgrade(
         .find(runs_older_release)
         .map(|(node, _)| node);
 
-    // Roll back an upgrade to a release that is newer than this one. Finishing it would
+    // Roll back an upgrade to a release that is newer than this one. Finalizing it would
     // irreversibly install a release that has never run on this cluster.
     if !rollout.is_rollback && release::is_newer(&rollout.release, release::own()) {
         let rollback_command = UpdateCommand::RollBack {
@@ -110,7 +112,7 @@ fn end_unfinished_upgrade(
         };
     }
 
-    // `UpdateCommand::Finish` needs every member to be reported as upgraded, so report on the
+    // `UpdateCommand::Finalize` needs every member to be reported as upgraded, so report on the
     // members' behalf. Skip live members with an older release, because they send their own
     // reports.
     let is_upgraded = |node| {

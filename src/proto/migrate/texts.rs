@@ -1,6 +1,6 @@
 //! Parses the timeline entries and crash reports of releases up to 0.4.0, which stored free text
-//! instead of structured records. Only the `migrate` modules may branch on the wording of
-//! Ringfort's own messages. The phrases matched here are part of the stored format: never change
+//! instead of structured records. Outside the `migrate` modules, no code may depend on the wording
+//! of Ringfort's own messages. The phrases matched here are part of the stored format: never change
 //! them to match a new message.
 
 #[cfg(test)]

@@ -73,12 +73,12 @@ pub enum OperationOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub operation: Operation,
-    /// The proposals that may have applied the operation, each with its outcome. The list starts
-    /// with the first proposal in which the operation changed the state, and includes every later
-    /// retry.
+    /// The Paxos proposals that may have applied the operation, each with the outcome that the
+    /// operation had in that proposal. The list starts with the first proposal in which the
+    /// operation changed the state, and includes every later retry.
     ///
-    /// A proposal is identified by the first version that it writes. That version has the ballot's
-    /// dot, and at least the ballot's timestamp.
+    /// The `Ballot` is not the proposal's own ballot, but the first version that the proposal
+    /// writes. The two have the same dot, but the version's timestamp may be higher.
     pub(super) attempts: Vec<(Ballot, OperationOutcome)>,
 }
 
@@ -167,10 +167,10 @@ fn is_proposal_record(record: &DedupRecord) -> bool {
 }
 
 impl CellState {
-    /// Determines whether an earlier attempt of `request` took effect. The state records each
-    /// proposer's last effective proposal, which is enough because a proposer has only one proposal
-    /// per key in flight. An attempt newer than that record has had no effect. For an older
-    /// attempt, the outcome is unknown.
+    /// Determines whether an earlier attempt of `request` took effect. For each proposer, the state
+    /// records the last proposal that took effect. One record is enough, because a proposer has
+    /// only one proposal per key in flight. An attempt that matches the record took effect, and a
+    /// newer attempt did not. For an older attempt, the outcome is unknown.
     pub(super) fn earlier_attempts_of(&self, request: &Request) -> EarlierAttempts {
         if Mutant::RetryBlindly.is_on() {
             return EarlierAttempts::NoEffect;
@@ -211,8 +211,8 @@ impl CellState {
         }
     }
 
-    /// Applies an operation, and returns its outcome and whether it changed the state. `version` is
-    /// the dot and timestamp for any new value.
+    /// Applies an operation, and returns its outcome and whether it changed the state. A trim does
+    /// not count as a change. `version` is the dot and timestamp for any new value.
     pub(super) fn apply(
         &mut self,
         operation: &Operation,

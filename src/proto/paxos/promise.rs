@@ -2,9 +2,10 @@
 //! (Rystsov 2018, ADR 48).
 //!
 //! Ballots sort by timestamp, then by actor (a node and its incarnation), then by counter. So no
-//! other proposer's ballot can lie between two ballots that differ only in their counter. An owner
-//! (replica) that accepts a ballot has therefore also promised that actor's next ballot. This
-//! implicit promise is not stored, so reads do not mistake it for a proposal in progress.
+//! other proposer's ballot can lie between two ballots that differ only in their counter. When an
+//! owner (replica) accepts a ballot, it has therefore in effect also promised the same ballot with
+//! a higher counter. This implicit promise is not stored, so reads do not mistake it for a proposal
+//! in progress.
 
 use crate::kv::causal::Actor;
 use crate::kv::object::Object;
@@ -15,8 +16,8 @@ use crate::mutant::Mutant;
 /// rises when the key's owners change. The purge floor rises when tombstones are purged.
 ///
 /// A node holds a promise only in memory, and uses it at most once: starting any proposal for the
-/// key discards it. That proposal may be chosen even if it times out, so a later proposal must not
-/// build on the same state.
+/// key discards it. That proposal may be chosen even if it times out, so the state under `ballot`
+/// may no longer be the latest.
 #[derive(Debug, Clone)]
 pub struct Promise {
     pub ballot: Ballot,
@@ -25,12 +26,12 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// Creates a promise for a new key that this node has just generated at random. No other
-    /// request will create that key.
+    /// Creates a promise for a new key whose name this node has just generated at random, so that
+    /// no other request will create the key.
     ///
     /// Such a key needs no prepare round, whose purpose is to find a value chosen under a lower
-    /// ballot. So far, a lower ballot can only have chosen "absent". And once an owner has accepted
-    /// this node's value, it rejects lower ballots.
+    /// ballot. Nobody else writes the key, so a lower ballot can at most have chosen that the key
+    /// is absent. And once an owner has accepted this node's value, it rejects lower ballots.
     pub fn for_unused_key((epoch, purge_floor): (u64, u64)) -> Self {
         Self {
             ballot: Ballot::ZERO,
@@ -42,9 +43,10 @@ impl Promise {
     /// If the promise is still valid, returns the cell (the key's Paxos state) on which the next
     /// proposal may build. `local_copy` is this node's replica of the key.
     ///
-    /// A purge removes the ballots that would reject a stale proposal. After that, only the purge
-    /// floor stops such a proposal, and the owners of a later epoch do not know that floor. So the
-    /// promise is valid only while both the epoch and the floor are unchanged.
+    /// An owner normally rejects a stale proposal because it stores a higher ballot. A purge
+    /// removes the stored ballots. After that, only the purge floor stops such a proposal, and the
+    /// owners of a later epoch do not know that floor. So the promise is valid only while both the
+    /// epoch and the floor are unchanged.
     pub fn into_base_cell(
         self,
         local_copy: Option<&Object>,

@@ -24,8 +24,8 @@ use ringfort_base::id::NodeId;
 
 /// The most requests in one proposal. The driver reserves this many dots (write ids) per proposal.
 pub const BATCH_REQUESTS_MAX: u64 = 64;
-/// The timeout of one round. It doubles after each failed proposal, up to three times, because the
-/// disks may be slow.
+/// The timeout of one round. It doubles after each failed proposal, because the disks may be slow.
+/// It grows to at most 8 times this value.
 const INITIAL_ROUND_TIMEOUT_MS: u64 = 250;
 /// The base for the random pause before a retry, after too few owners responded.
 const NO_QUORUM_PAUSE_MS: u64 = 20;
@@ -89,9 +89,9 @@ pub enum ProposerEffect<T> {
         ballot: Ballot,
         proposal: Arc<Object>,
     },
-    /// Forward the request to the first live owner, without retrying. Call [`Proposer::push`] with
-    /// `never_forward` instead if that owner is this node, or if the request certainly did not
-    /// arrive.
+    /// Forward the request to the first live owner, without retrying. If that owner is this node,
+    /// or if the request certainly did not arrive there, pass the request back to
+    /// [`Proposer::push`] with `never_forward` set.
     Forward {
         ticket: T,
         request: Request,
@@ -373,8 +373,9 @@ impl<T> Proposer<T> {
         let batch = select_batch(&mut self.queue, ballot);
 
         // Advance the cluster time and the retention clock by the duration of the prepare round.
-        // Another proposer may have stored an idempotency key during that round. By the old time,
-        // that key's expiry would be implausibly far away, so the key would be pruned.
+        // Another proposer may have stored an idempotency key during that round. Measured from the
+        // start of the round, that key would expire later than its maximum lifetime allows. It
+        // would then be pruned as invalid.
         let (mut context, mut retention) = (params.context, params.retention);
         context.time.now_ms += now_ms.saturating_sub(*started_at_ms);
         retention.clock.now_ms += now_ms.saturating_sub(*started_at_ms);
@@ -567,10 +568,10 @@ fn select_batch<T>(
     });
     let mut batch: Vec<_> = (0..BATCH_REQUESTS_MAX).zip(eligible_requests).collect();
 
-    // No request has a response yet, so every order is linearizable. Shuffle the batch, or the
-    // nearest client would win every compare-and-set. Reads come last, so that they return the
-    // newest value. `UndoTake`, which cancels the lease of a queued job, comes first, before
-    // another operation can treat that lease as expired.
+    // No request has a response yet, so every order is linearizable. Shuffle the batch, because in
+    // arrival order the client with the lowest latency would win every compare-and-set. Reads come
+    // last, so that they return the newest value. `UndoTake` cancels a worker's lease on a job. It
+    // comes first, so that no other operation treats that lease as expired.
     batch.sort_by_cached_key(|(arrival_index, queued)| {
         let operation = &queued.request.operation;
         (
@@ -595,8 +596,8 @@ fn apply_batch<T>(
 ) -> bool {
     let mut is_changed = false;
 
-    // Assign versions in the order of application. An external system that receives the changes
-    // retains only the highest version of a key.
+    // Each applied request gets a higher version than the one before. An external system that
+    // receives the changes keeps only a key's highest version, so that must be the last write.
     for (dot_offset, (_, queued)) in (0..).zip(batch) {
         let QueuedRequest {
             request,
@@ -624,8 +625,9 @@ fn apply_batch<T>(
             }
         };
         is_changed |= took_effect;
-        // Record a retry even if it changes nothing. The state records only this node's latest
-        // proposal, so this proposal erases the record of the earlier attempt.
+        // Add a retry to `attempts` even if it changes nothing. The state records only this node's
+        // latest proposal, so this proposal may erase the record of the earlier attempt. Without
+        // the new entry, a further retry could not determine the outcome.
         if took_effect || !request.has_had_no_effect() {
             request.attempts.push((version, outcome.clone()));
         }

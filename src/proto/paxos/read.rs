@@ -51,9 +51,9 @@ impl FastRead {
         }
     }
 
-    /// Makes the result uncertain if one of these owners does not respond or is ahead of the
-    /// majority. A proposal that skipped the prepare round may have reached only that owner, and
-    /// anti-entropy repair could later spread it to a majority.
+    /// Makes the result uncertain if one of these owners does not respond, or has a higher ballot
+    /// than the majority. A proposal that skipped the prepare round may have reached only that
+    /// owner, and anti-entropy repair could later spread it to a majority.
     #[must_use]
     pub fn with_required_owners(self, required_owners: Owners) -> Self {
         Self {

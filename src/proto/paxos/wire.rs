@@ -38,8 +38,8 @@ pub enum PaxosStep {
 pub enum StrongResponse {
     /// The owner's durable Paxos state. After [`PaxosStep::Prepare`], it includes the new promise.
     State(Option<Box<Object>>),
-    /// The owner has accepted the ballot in the request's `known_ballot`. In response to
-    /// [`PaxosStep::Read`], this also means that the owner has promised nothing since.
+    /// The owner's accepted ballot equals the request's `known_ballot`, so the state is omitted. In
+    /// response to [`PaxosStep::Read`], this also means that the owner has promised nothing since.
     KnownState,
     Accepted,
     /// The owner has promised a higher ballot, which has this timestamp.
@@ -57,8 +57,8 @@ pub enum StrongResponse {
 pub struct ForwardedResult {
     pub outcome: ProposalOutcome,
     pub accepted_by: Vec<NodeId>,
-    /// Whether other requests were waiting for the same key. If so, the sender should forward its
-    /// next request too.
+    /// Whether other requests were waiting for the same key. If so, the forwarding node should also
+    /// forward its next request for the key.
     pub was_contended: bool,
 }
 

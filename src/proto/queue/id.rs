@@ -65,8 +65,8 @@ pub struct RunningJob {
 }
 
 impl RunningJob {
-    /// Whether `group` in `queue` may be this job's own group. If so, that group's other jobs must
-    /// wait until this job ends.
+    /// Whether `group` in `queue` is this job's own group, whose other jobs must wait until this
+    /// job ends. If the job's queue is unknown, only the group names are compared.
     pub fn blocks_group(&self, queue: &str, group: Option<&str>) -> bool {
         group == Some(&self.id.row_key)
             && self

@@ -33,7 +33,7 @@ pub struct JobOptions {
     /// job reaches its queue later.
     #[serde(rename = "since")]
     pub enqueued_ms: Option<u64>,
-    /// The device whose request enqueued the job. See [`super::row::Job::device`].
+    /// The client device whose request enqueued the job. See [`super::row::Job::device`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Tag>,
 }

@@ -23,8 +23,8 @@ pub enum QueueRequest {
         partitions: Partitions,
         is_interactive: bool,
     },
-    /// Charges a job's written bytes to a device's write quota. The device is the one that enqueued
-    /// the job.
+    /// Charges the bytes that a job has written to the write quota of the client device that
+    /// enqueued the job.
     Charge { device: Tag, bytes: u64 },
 }
 
@@ -64,7 +64,7 @@ pub struct JobCounts {
     pub displaced: u64,
     /// Rows that cannot be decoded.
     pub unreadable_rows: u64,
-    /// The earliest time at which a job that is still waiting for a worker became ready.
+    /// When the longest-waiting ready job became ready.
     pub oldest_ready_ms: Option<u64>,
     /// When a worker last polled for a job.
     pub last_poll_ms: Option<u64>,

@@ -1,5 +1,5 @@
-//! The stored form of a group of jobs, and how its leases, delays and TTLs expire. This form, a
-//! row, is JSON, so indexes, exports and backups need no special handling.
+//! The stored form of a group of jobs, and how its leases, delays and TTLs expire. A group is
+//! stored as one *row*. Rows are JSON, so indexes, exports and backups need no special handling.
 //!
 //! A put enqueues a job, and a take leases it to a worker. A job dies when it expires or fails
 //! permanently, and is then retained for inspection or a manual retry.
@@ -28,8 +28,8 @@ pub struct QueueRow {
     #[serde(rename = "ready")]
     pub ready_at_ms: Option<u64>,
     /// When the row next needs maintenance. This is normally the earliest time at which a job will
-    /// die, because its TTL or its last lease ends. While dead jobs wait to be archived, it is a
-    /// time in the past.
+    /// die, because its TTL or the lease of its last attempt ends. While dead jobs wait to be moved
+    /// out of the row (archived), this time is in the past, so maintenance is due at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "due")]
     pub due_at_ms: Option<u64>,
@@ -61,8 +61,8 @@ pub struct QueueRow {
 #[serde(deny_unknown_fields)]
 pub struct Job {
     pub id: Tag,
-    /// The job's sequence number within the row. Jobs can die in any order, so a retry uses this
-    /// number to requeue dead jobs in their original order.
+    /// The job's sequence number within the row. Jobs can die in any order, so a manual retry uses
+    /// this number to requeue dead jobs in their original order.
     #[serde(rename = "place")]
     pub sequence_number: u64,
     /// When the job was enqueued.
@@ -106,8 +106,8 @@ pub struct Job {
     pub death: Option<Death>,
     #[serde(default, skip_serializing_if = "JobProgress::is_empty")]
     pub progress: JobProgress,
-    /// The device whose request enqueued the job. The job's writes count against that device's
-    /// quota.
+    /// The client device whose request enqueued the job. The job's writes count against that
+    /// device's quota.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Tag>,
     #[serde(rename = "type", default, skip_serializing_if = "String::is_empty")]
@@ -277,8 +277,8 @@ impl Job {
     /// Why the job must be marked dead at `time`, or `None` if it stays live.
     pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<CauseOfDeath> {
         let now_ms = time.now_ms;
-        // If all clocks have gone back by more than the TTL, the job's age is unknown, so it counts
-        // as expired.
+        // If the enqueue time lies more than a TTL in the future, the clocks have jumped back. The
+        // job's age is then unknown, so the job counts as expired, provided that the clocks agree.
         let is_too_old = |ttl_ms| {
             now_ms >= self.enqueued_ms.saturating_add(ttl_ms)
                 || (time.uncertainty_ms == 0
@@ -408,8 +408,8 @@ impl QueueRow {
     /// running.
     ///
     /// After a restore from a backup, the job's worker will never report a result. The job should
-    /// rerun at once, while the app objects that it called still remember the idempotency keys of
-    /// those calls.
+    /// rerun at once. The stateful objects that it called then still remember the idempotency keys
+    /// of those calls, and do not execute them twice.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
             return false;

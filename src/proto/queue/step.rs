@@ -59,21 +59,23 @@ pub enum QueueStep {
     /// Only advances the row to the current time.
     Advance,
     /// A put by a parent job that runs in the deployed app. The `Tag` is the parent's id. If the
-    /// parent is dead, the put may reuse the parent's idempotency key.
+    /// parent is dead, a put with the parent's idempotency key does not count as a duplicate.
     PutByJob(NewJob, Tag, Reserve),
-    /// A take that does not use an attempt up front. It suits a worker that survives a job's crash,
-    /// and can report the crash with [`Report::FailAndCountAttempt`].
+    /// A take that does not use an attempt up front. It is for workers that survive a job's crash,
+    /// and so can report the crash with [`Report::FailAndCountAttempt`].
     UnchargedTake {
         lease_ms: u64,
     },
-    /// Removes the dead jobs with these fingerprints, after they were copied to the archive.
+    /// Removes the dead jobs with these fingerprints (hashes of the whole job), after they were
+    /// copied to the archive.
     Evict(Vec<Tag>),
     /// Retries a dead job from the archive, given as JSON.
     RetryArchived(String),
-    /// A put on behalf of a device. The `Tag` identifies the device.
+    /// A put on behalf of a client device. The `Tag` identifies the device.
     PutByDevice(NewJob, Tag),
     /// A report combined with a take of the next job. The take happens only if the report was
-    /// applied. The reply is the take's if a job was leased, and otherwise the report's.
+    /// applied. If a job was leased, the step returns the reply to the take. Otherwise it returns
+    /// the reply to the report.
     ReportAndTake {
         job_id: Tag,
         take_id: Tag,
@@ -117,8 +119,9 @@ pub enum Reserve {
     /// For a put by a job that has already enqueued other jobs in the target group. If this put
     /// failed, the job would run again and repeat its earlier puts.
     Single,
-    /// For a put by a job whose own group is at least as full as the target group. This prevents
-    /// deadlock: among groups that wait for each other, the fullest can always make progress.
+    /// For a put by a job whose own group is at least as full as the target group. This prevents a
+    /// deadlock between full groups whose jobs put into each other's groups: the job of the fullest
+    /// group can always make progress.
     Double,
 }
 
@@ -161,8 +164,8 @@ pub enum JobCommand {
     DropDead,
     /// Removes live jobs.
     Cancel,
-    /// Ends the delay or back-off of live jobs. Older releases do not know this command, so it
-    /// needs the cluster's data format to be at level 4.
+    /// Ends the delay or back-off of live jobs. Older releases cannot decode this command, so it
+    /// requires version (level) 4 of the cluster's data format.
     RetryNow,
 }
 
@@ -288,8 +291,8 @@ impl NewJob {
 
 impl QueueRow {
     /// Applies a [`QueueStep::UndoTake`], and returns whether the row has changed. Call this before
-    /// [`Self::advance`]. The lease of the job's last attempt may have expired during an outage,
-    /// and `advance` would then mark the job dead.
+    /// [`Self::advance`]. If the take used the job's last attempt and its lease has expired,
+    /// `advance` marks the job dead, and the take can no longer be undone.
     pub fn undo_take(&mut self, step: &QueueStep) -> bool {
         let QueueStep::UndoTake { job_id, take_id } = step else {
             return false;
@@ -376,7 +379,8 @@ impl QueueRow {
             QueueStep::Advance | QueueStep::UndoTake { .. } => Reply::NoChange,
         };
 
-        // Mark expired jobs dead. A job can expire before its put arrives, or while it runs.
+        // Advance again, to mark expired jobs dead. The step may have added a job that has already
+        // expired, or ended the lease of a job that has outlived its TTL.
         self.advance(self.time_ms);
         reply
     }
@@ -459,8 +463,8 @@ impl QueueRow {
         }
 
         // An app object (the only caller that sets the enqueue time) may repeat its put after the
-        // queue has forgotten the idempotency key. Deriving the job id from the idempotency key
-        // lets workers detect the duplicate.
+        // queue has forgotten the idempotency key. Derive the job id from that key, so that both
+        // jobs get the same id and workers can detect the duplicate.
         let id = if new_job.enqueued_ms.is_some() {
             idempotency_hash.unwrap_or(id)
         } else {

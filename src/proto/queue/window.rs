@@ -1,4 +1,5 @@
-//! Caches the earliest rows of one job queue on one node, to offer their jobs to workers.
+//! A *window* caches the earliest rows of one job queue on one node, to offer their jobs to
+//! workers.
 //!
 //! A row stores one group of jobs. Its *ready time* is when its first job may run, and the queue's
 //! `ready` index sorts the rows by ready time. The caller loads rows from that index into the
@@ -25,10 +26,10 @@ pub const LOOKAHEAD_MS: u64 = 10 * SKEW_MS;
 /// How long an offered row is reserved. If the row has not changed by then, no worker has taken its
 /// job, so it is offered again.
 const RESERVATION_MS: u64 = 1_000;
-/// To save a network hop, a dequeue may prefer an ungrouped job whose primary is this node to an
-/// older job. The older job may be at most this much older.
+/// To save a network hop, an ungrouped job may overtake older jobs if this node is its primary. It
+/// may overtake only jobs that became ready at most this much earlier.
 const OVERTAKE_MS: u64 = 100;
-/// The most rows that a job without a group may overtake.
+/// How many of the oldest ready rows are searched for a job that may overtake.
 const OVERTAKE_ROWS_MAX: usize = 64;
 
 /// A position in the `ready` index: a row's ready time and key.
@@ -80,8 +81,8 @@ impl Window {
             .then_some(&self.end)
     }
 
-    /// Extends the window to the position that an index search has reached. Then call
-    /// [`Self::update_row`] for each row that the search found.
+    /// Extends the window to the position that an index search has reached. The caller must then
+    /// call [`Self::update_row`] for each row that the search found.
     pub fn extend_to(&mut self, end: IndexPosition) {
         self.end = end;
     }
@@ -182,7 +183,7 @@ impl Window {
         let ((oldest_ready_ms, _), oldest_entry) = available_rows.clone().next()?;
 
         // Only ungrouped jobs may be reordered. Groups are served oldest first, so stop at the
-        // first row of a group.
+        // first row that belongs to a named group.
         let local_row = available_rows
             .take(OVERTAKE_ROWS_MAX)
             .take_while(|((ready_ms, key), _)| {

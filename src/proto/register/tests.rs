@@ -87,7 +87,7 @@ fn create_register(state: &mut State, replica_count: u8) -> BucketId {
 }
 
 /// Builds the replicated metadata of a three-node cluster with one register. Program session 1 is
-/// enrolled in that register.
+/// enrolled in that register, and so may hold its locks.
 fn cluster_with_register(replica_count: u8) -> (State, BucketId) {
     let mut state = three_node_cluster();
     state.sections.format = FormatLevel::OLDEST.to_stored();

@@ -44,8 +44,8 @@ const SAMPLE_KEYS_MAX: usize = 10;
 /// The version (level) of the data format that every site accepts. From level 4, the objects of
 /// `map` buckets also carry [deduplication records](map::KeyedAdds) for counter increments.
 pub const BASE_FORMAT_LEVEL: FormatLevel = crate::level::LEVEL_ONE;
-/// The largest error in the offset between the sites' clocks that is left uncorrected. Each
-/// correction costs a write to the cluster's Raft log.
+/// The stored offset between the sites' clocks is corrected only if it is wrong by more than this.
+/// Each correction costs a write to the cluster's Raft log.
 const CLOCK_OFFSET_TOLERANCE_MS: u64 = 100;
 const FORMAT_VERSION: u8 = 1;
 const CHECKSUM_TAG: &[u8] = b"site exchange";
@@ -178,8 +178,9 @@ pub fn is_valid_object(object: &Object, kind: Kind) -> bool {
 /// Returns how much longer a linked bucket must retain this tombstone.
 ///
 /// In a `map` bucket, a tombstone stores how much the deletion removed from each counter. Suppose
-/// the tombstone is purged and the key is written again. The other site then loses those amounts
-/// too, and a concurrent increment brings back the whole deleted count.
+/// the tombstone is purged and the key is written again. The new version lacks those amounts, and
+/// replaces the tombstone on the other site too. A concurrent increment would then bring back the
+/// whole deleted count.
 pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
     match map::resets_expire_at_ms(object) {
         Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),
@@ -246,8 +247,8 @@ pub struct SiteStatusReport {
     pub oldest_undelivered_at: Option<String>,
     /// Why the calling site cannot send or receive.
     pub error: Option<String>,
-    /// How far the answering site's clock is from the caller's, beyond what the network delay
-    /// explains.
+    /// The difference between the two sites' clocks, excluding the part that network delay could
+    /// explain.
     pub skew_ms: u64,
 }
 
@@ -340,7 +341,7 @@ pub enum Call {
     GetOffer,
     Retired1(crate::retired::Retired),
     Status(SiteStatusReport),
-    /// Delivers objects to merge. The floors are those that the receiver reported before the
+    /// Delivers objects to merge. The purge floors are those that the receiver reported before the
     /// objects were read. With `None`, the call only requests the receiver's current floors.
     Deliver(Option<(SitePurgeFloors, ObjectBatch)>),
     /// Acknowledges the previous log batch, and waits briefly for the next one. The next batch is
@@ -371,8 +372,8 @@ pub enum Call {
         lease_ms: u64,
         entries_max: usize,
     },
-    /// Reports the keys of a log batch that the caller could not merge. Their entries must stay
-    /// pending when the batch is acknowledged.
+    /// Reports the keys of a log batch that the caller could not merge. Their change log entries
+    /// must stay pending when the batch is acknowledged.
     ReportUnmerged {
         batch_id: String,
         keys: Vec<ChangedKey>,

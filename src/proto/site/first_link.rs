@@ -17,8 +17,8 @@ pub struct BucketContents {
     pub has_values: bool,
     /// Whether there are deleted or expired keys whose tombstones are not purged yet.
     pub has_tombstones: bool,
-    /// Whether a `map` bucket has integer fields that were assigned rather than incremented. In
-    /// such a bucket, each value is a record of fields.
+    /// In a `map` bucket, each value is a record of fields. This flag is true if an integer field
+    /// was assigned rather than incremented.
     pub has_assigned_numbers: bool,
     /// Whether a map bucket has counter increments.
     pub has_increments: bool,

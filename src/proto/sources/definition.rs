@@ -41,8 +41,8 @@ pub enum FileFormat {
     Ndjson,
 }
 
-/// The most footer rows. An import must hold back this many rows, because it recognizes the footer
-/// only at the end of the file.
+/// The most footer rows. An import must buffer as many rows as the footer has, because it
+/// recognizes the footer only at the end of the file.
 pub const FOOTER_ROWS_MAX: u32 = 50;
 const COLUMN_NAMES_BYTES_MAX: usize = 4096;
 
@@ -99,7 +99,8 @@ pub struct Definition {
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
     /// Serialized separately, because this struct's stored format cannot gain a field. Older
-    /// releases do not know these options, so they need the cluster's data format to be at level 4.
+    /// releases cannot decode these options, so setting them requires version (level) 4 of the
+    /// cluster's data format.
     #[serde(skip)]
     pub table_options: TableOptions,
     /// In mirror mode, an import needs an operator's approval to remove more than this percentage

@@ -27,8 +27,8 @@ pub enum ImportFailure {
     MostRowsMissing,
     RejectedRows,
     TooManyRemovals,
-    /// Older releases do not know this variant, so it needs the cluster's data format to be at
-    /// level 4.
+    /// Older releases cannot decode this variant, so it requires version (level) 4 of the cluster's
+    /// data format.
     ColumnMissing,
 }
 
@@ -70,8 +70,8 @@ impl ImportFailure {
     }
 
     /// The outcome to record in the history of the scheduled task that runs the import. `Missed`
-    /// means that the import changed nothing. Such a failure uses no attempt, and another machine
-    /// retries at once.
+    /// means that the import could not start. Such a failure does not count towards the task's
+    /// attempt limit, and another machine retries at once.
     pub fn outcome(self) -> LedgerOutcome {
         if matches!(self, Self::Unreachable | Self::ClusterNotReady) {
             LedgerOutcome::Missed
@@ -80,7 +80,7 @@ impl ImportFailure {
         }
     }
 
-    /// Whether another attempt of the same run may succeed.
+    /// Whether a retry of the same import may succeed.
     pub fn is_transient(self) -> bool {
         matches!(
             self,
@@ -106,7 +106,7 @@ pub struct MirrorComparison {
     pub bucket_key_count: u64,
     /// The number of the bucket's keys that the file lacks.
     pub missing_key_count: u64,
-    /// The previous file ended in a newline, and this file does not.
+    /// The previous file ended in a newline, and this file does not, so it may be truncated.
     pub has_lost_final_newline: bool,
 }
 

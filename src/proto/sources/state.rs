@@ -57,9 +57,9 @@ pub struct SourceImportState {
     /// remove too many keys.
     pub blocked_file: Option<FileHash>,
     pub approved_file: Option<FileHash>,
-    /// The bucket's key count before the first file whose removals were blocked. It is the base for
-    /// the percentage of removed keys. The current count would understate that percentage, because
-    /// a blocked file still adds its new rows.
+    /// The bucket's key count from before the first import whose removals were blocked. The
+    /// percentage of removed keys is computed from this count. The current count would understate
+    /// that percentage, because a blocked file still adds its new rows.
     pub key_count_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
@@ -68,8 +68,9 @@ pub struct SourceImportState {
 /// A file that the bucket is known to contain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportedFile {
-    /// The fencing token of the last attempt that confirmed the bucket's contents. If a later
-    /// attempt never reported, it may have written anything.
+    /// The fencing token of the last attempt that confirmed the bucket's contents. Only the next
+    /// attempt may rely on this record, because an attempt in between may have changed the bucket
+    /// without reporting.
     pub fence: u64,
     pub bucket_id: BucketId,
     pub hash: FileHash,
@@ -260,7 +261,8 @@ impl Source {
     ) {
         if run.outcome() == LedgerOutcome::Missed {
             self.consecutive_misses = self.consecutive_misses.saturating_add(1);
-            // A miss writes nothing, so the bucket still contains the imported file.
+            // A miss writes nothing, so the bucket still contains the imported file. Advance the
+            // file's fencing token, so that the next attempt can still rely on it.
             if let Some(imported_file) = &mut self.import_state.imported_file
                 && imported_file.fence + 1 == fence
             {

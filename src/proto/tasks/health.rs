@@ -6,9 +6,9 @@ use super::definition::Definition;
 use super::ledger::{LedgerOutcome, RunResult};
 use super::state::Task;
 
-/// A run counts as failing once no program could be reached for this long. Such a run will not
-/// recover by itself. The task's history would show the failure much later, when the run's start
-/// deadline has passed.
+/// A run counts as failing if it has reached no program this long after its scheduled time. Such a
+/// run will not recover by itself. The task's history would show the failure only much later, after
+/// the run's start deadline.
 const PROGRAM_UNREACHED_MS: u64 = 60_000;
 /// A continuous task is restarted at once after a failure. It counts as failing after this many
 /// failures within [`RESTART_WINDOW_MS`].
@@ -19,8 +19,9 @@ const RESTART_WINDOW_MS: u64 = 10 * 60_000;
 /// for a service manager to restart the program.
 const RESTART_GRACE_MS: u64 = 30_000;
 
-/// Describes how a task's process exited, for a command that was run by `ringfort alone`. Only the
-/// exit status or signal number is taken from `note`, the text of the run's result.
+/// Describes how a task's process exited, if `ringfort alone` (which runs a shell command as a
+/// task) started it. Only the exit status or signal number is taken from `note`, the text of the
+/// run's result.
 fn describe_exit(note: &str) -> Option<String> {
     let number_after = |prefix| {
         note.strip_prefix(prefix)?
@@ -107,7 +108,7 @@ pub fn current_failure(task: &Task, now_ms: u64) -> Option<String> {
     }
 
     let unreached_run = task.run.as_ref().filter(|run| {
-        // An attempt that has run for a while has reached its program.
+        // An attempt that has run for over ten seconds is assumed to have reached its program.
         let has_reached_program = run.current_attempt.as_ref().is_some_and(|attempt| {
             now_ms.saturating_sub(attempt.began_ms) > PROGRAM_UNREACHED_MS / 6
         });

@@ -83,7 +83,7 @@ pub struct TaskAttempt {
     /// The number of this attempt within its run, starting at 1.
     pub number: u32,
     pub began_ms: u64,
-    /// The node or program from which this run was last taken over, after it stopped sending
+    /// The run's most recent holder (node or program) that was replaced because it stopped sending
     /// heartbeats.
     pub taken_over_from: Option<AttemptHolder>,
 }
@@ -119,8 +119,8 @@ impl LedgerRows {
         &self.0
     }
 
-    /// The rows that will never change again, and so may be copied into [`LEDGER_BUCKET`]. Newer
-    /// rows may still be merged into a summary row.
+    /// The rows that will never change again, and so may be copied into [`LEDGER_BUCKET`]. Rows
+    /// beyond the first `LEDGER_ROWS_WAITING_MAX` may still be merged into a summary row.
     pub fn final_rows(&self) -> impl Iterator<Item = &LedgerRow> {
         self.0.iter().take(LEDGER_ROWS_WAITING_MAX)
     }

@@ -1,11 +1,11 @@
-//! The table of the program sessions that may hold register ids. A session ([`ProgramSession`]) is
-//! one process of a user's program. A register is a set of named locks with saved state, and an
-//! *id* is one such lock. A session is *enrolled* in this table before it takes an id, and
-//! *retired* once it has timed out.
+//! Tracks which program sessions may hold locks. A session ([`ProgramSession`]) is one process of a
+//! user's program. It is *enrolled* in this table before it takes a lock, and *retired* once it has
+//! timed out.
 //!
-//! Each id's stored row names the session that holds the id, while this table records whether that
-//! session is alive. Retiring a session thus frees all of its ids at once. A row is updated only
-//! when another program requests that id.
+//! Each lock belongs to a named set of locks, called a *register*. A lock's stored row names the
+//! session that holds it, while this table records whether that session is alive. Retiring a
+//! session thus frees all of its locks at once. The row is updated only when another program
+//! requests the lock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,7 +17,7 @@ use ringfort_base::id::BucketId;
 
 pub(super) const ENROLLED_SESSIONS_MAX: usize = 1000;
 /// How many retired sessions are remembered in order to refuse their heartbeats. A forgotten
-/// session could enrol again, but it would not regain ids that other programs have taken.
+/// session could enrol again, but it would not regain locks that other programs have taken.
 const RETIRED_SESSIONS_MAX: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -33,7 +33,8 @@ pub struct Enrolment {
     pub session: ProgramSession,
     /// The program's URL at the time of enrolment. A URL from a later heartbeat takes precedence.
     pub url: Option<String>,
-    /// The registers in which the session has requested an id.
+    /// The registers (sets of locks) in which the session has requested a lock. Each register is
+    /// stored as a bucket.
     pub registers: BTreeSet<BucketId>,
 }
 

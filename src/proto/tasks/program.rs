@@ -11,7 +11,7 @@ use ringfort_base::limits::{HEARTBEAT_TIMEOUT_MS_RANGE, NODE_HEARTBEAT_TIMEOUT_M
 
 /// The most programs that the Raft leader keeps in memory.
 const PROGRAMS_MAX: usize = 1000;
-/// The longest program name. It fits a task's name plus a suffix.
+/// The longest program name. It leaves room for a task's name plus a suffix.
 const PROGRAM_NAME_BYTES_MAX: usize = 80;
 /// How long [`ProgramTable::list`] still shows a program after its heartbeat timeout, so that an
 /// operator can find it.
@@ -74,10 +74,10 @@ impl std::fmt::Display for ProgramSession {
 /// The node or program that runs an attempt of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptHolder {
-    /// A node's name. Without a session, this node runs the attempt by calling the task's URL or
-    /// app function. With a session, this node received the program's request.
+    /// If `session` is `None`, the node that runs the attempt by calling the task's URL or app
+    /// function. Otherwise the node that received the program's request.
     pub node_name: String,
-    /// The program's session, or `None` if the node calls the task itself.
+    /// The program's session, or `None` if the node itself runs the attempt.
     pub session: Option<ProgramSession>,
     /// The idempotency key of the holder's poll for work. If the response is lost, a retry with
     /// this key gets the same attempt.

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
-/// The most cron ticks in one [`Ticks`] series, which becomes one row of a task's history. Cron
-/// ticks are computed one by one, and the scheduler handles no heartbeats meanwhile.
+/// The most cron ticks in one [`Ticks`] series, which becomes one row of a task's history. The
+/// limit keeps the scheduler responsive: it computes cron ticks one by one, and handles no
+/// heartbeats meanwhile.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// Stored: variants are appended, never reordered.

@@ -143,16 +143,17 @@ pub struct Scheduler {
     /// Whether there was an earlier leader. If so, some live programs may not have sent a heartbeat
     /// to this leader yet.
     had_earlier_leader: bool,
-    /// The start and end of the current period of uninterrupted leadership, in which no heartbeat
-    /// was missed.
+    /// The start of the current period of uninterrupted leadership, and the time of the latest
+    /// activity in it. The leader has missed no heartbeat in this period.
     active_period_ms: Option<(u64, u64)>,
     timers: BTreeMap<String, TaskTimers>,
     programs: ProgramTable,
     /// The ids of the sessions that the scheduler has decided to retire. They get no further lease,
     /// even if the `Retire` command is lost.
     retiring_sessions: BTreeSet<u64>,
-    /// For the start rate limit: the current second, and the attempts started in it. Each attempt
-    /// is identified by its task's revision.
+    /// For the start rate limit: the current second, and the task revisions at which attempts
+    /// started in it. A revision identifies one start, because all tasks draw their revisions from
+    /// one counter, and each start gives its task a new revision.
     starts_this_second: (u64, BTreeSet<u64>),
 }
 
@@ -160,13 +161,14 @@ pub struct Scheduler {
 #[derive(Debug, Clone, Copy, Default)]
 struct TaskTimers {
     /// `(task id, fencing token, whether an attempt is running)`. Any change begins a new phase,
-    /// and resets the next three fields.
+    /// and resets `phase_since_ms`, `last_renewal_ms` and `is_revoked`.
     phase: (u64, u64, bool),
     phase_since_ms: u64,
     last_renewal_ms: u64,
     /// Whether the scheduler has decided to end the attempt, and so refuses to renew its lease.
     is_revoked: bool,
-    /// The task's `(revision, cursor)` when the next two ticks were computed.
+    /// The task's `(revision, cursor)` for which `next_tick_ms` and `second_next_tick_ms` were
+    /// computed.
     tick_cache_key: (u64, u64),
     next_tick_ms: u64,
     second_next_tick_ms: u64,
@@ -317,7 +319,7 @@ impl Scheduler {
     }
 
     /// The time since a session's last heartbeat, capped at how long this leader has been active.
-    /// An earlier leader may have received heartbeats until then.
+    /// The cap is needed because earlier heartbeats may have gone to the previous leader.
     fn heartbeat_age_ms(&self, session: &ProgramSession, now: LeaderClocks) -> u64 {
         self.programs
             .heartbeat_age_ms(session, now.monotonic_ms)
@@ -481,8 +483,8 @@ impl Scheduler {
         let may_start = self.starts_this_second.1.len() < TASK_STARTS_PER_S_MAX
             && task.definition.runs_on == self.runs_on;
         let timers = self.updated_timers(&name, task, now);
-        // Before a new attempt begins, `poll` must have recorded all earlier ticks in the task's
-        // history.
+        // Start no attempt while a decision is overdue. `poll` must first record all earlier ticks
+        // in the task's history.
         let is_ready = may_start && timers.overdue_decision(task, now).is_none();
         let decision_or_wait_ms = if is_ready {
             timers.next_attempt(task, holder, now)
@@ -574,8 +576,8 @@ impl Scheduler {
         now: LeaderClocks,
     ) -> Result<TaskResponse, TaskError> {
         let session = program.session.clone();
-        // A new leader refuses new sessions at first. A running process may already use this
-        // program name, and needs time to send its heartbeat to the new leader.
+        // A new leader refuses new sessions at first. Another process may already be using this
+        // program name, and that process needs time to send its heartbeat to the new leader.
         let new_sessions_from_ms =
             self.active_since_ms() + session.timeout_ms.min(HEARTBEAT_TIMEOUT_MS_DEFAULT);
         if is_new && self.had_earlier_leader && now.monotonic_ms < new_sessions_from_ms {
@@ -640,9 +642,10 @@ impl TaskTimers {
                 Decision::NextAttempt { holder },
             ),
             (Some(Run { last_attempt, .. }), _) => {
-                // Back off only if the latest attempt ran and failed. An attempt that reached no
-                // program is retried at once. Such an attempt is not stored in `last_attempt`, so
-                // the fencing tokens differ.
+                // Back off only if the latest attempt ran and failed. If it could not start the
+                // work, for example because the task's URL was unreachable, retry at once. Such an
+                // attempt raises `task.fence` but is not stored in `last_attempt`, so the filter
+                // below yields `None`.
                 let failed_attempt = last_attempt
                     .as_ref()
                     .filter(|ended_attempt| ended_attempt.fence == task.fence);

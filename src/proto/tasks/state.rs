@@ -30,8 +30,8 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_POLL_DELAY_MS_MAX};
 use ringfort_base::shared::Shared;
 
-/// The most tasks in a cluster. This many tasks at the shortest interval just reach the scheduler's
-/// limit of starts per second.
+/// The most tasks in a cluster. At the shortest interval (10 s), this many tasks start 20 attempts
+/// per second, which is the scheduler's limit.
 const TASKS_MAX: usize = 200;
 
 /// The amount by which fencing tokens are raised when the latest tokens may have been lost. It
@@ -319,9 +319,9 @@ impl Tasks {
     /// [`TaskChange::RunNow`] would be refused.
     pub(crate) fn queue_run(&mut self, name: &str, at_ms: u64) -> Result<Applied, TaskError> {
         let mut task = self.find(name)?.clone();
-        // Make the time odd, so that it never equals a tick, which falls on a whole second. It must
-        // also differ from the time of the last handled request, or this request would count as
-        // handled.
+        // Make the request time an odd number of milliseconds, so that it never equals a tick
+        // (always a whole second). The time must also differ from the time of the last handled
+        // request, or this request would count as handled.
         task.requested_ms = if at_ms | 1 == task.handled_request_ms {
             task.handled_request_ms + 2
         } else {
@@ -530,7 +530,8 @@ impl Task {
         }
 
         // If the clock had reached the old cursor gradually, all ticks before that time would have
-        // been handled. So an unhandled tick shows a jump.
+        // been handled. So an unhandled tick shows a jump. Being past the old cursor by more than
+        // the allowed start delay also counts as a jump.
         let has_clock_jumped = now_ms
             > self.cursor_before_rewind_ms + self.definition.start_delay_ms_max
             || self
@@ -541,8 +542,8 @@ impl Task {
         has_clock_jumped.then_some(self.cursor_before_rewind_ms)
     }
 
-    /// Whether the cursor must move back to the present, because the clocks have stepped back and
-    /// the cursor now blocks a tick.
+    /// Whether the cursor must move back to the present, because the clocks have stepped back. A
+    /// cursor in the future makes upcoming ticks count as already handled.
     ///
     /// The task cannot know whether the old or the new time is right. It trusts the new time,
     /// unless the latest ledger rows show that the next tick has already run.
@@ -601,8 +602,9 @@ impl Task {
             TaskChange::RunNow { .. } if self.run.is_some() => {
                 return Err(TaskError::conflict(name, "has a run under way"));
             }
-            // Make the time odd, so that it never equals a tick, which falls on a whole second. A
-            // run's idempotency key is derived from its time, and must be unique.
+            // A run's idempotency key is derived from its time, and must be unique. Make the time
+            // an odd number of milliseconds, so that it never equals a tick (always a whole
+            // second).
             TaskChange::RunNow { at_ms } => self.requested_ms = at_ms | 1,
             TaskChange::Report { fence, result }
                 if self

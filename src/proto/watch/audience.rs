@@ -50,7 +50,8 @@ struct WatchedPrefix<S> {
 #[derive(Debug)]
 pub struct Audience<E, S> {
     last_event_number: u64,
-    /// Clients get nothing before the first reset, which marks the start of the watch.
+    /// Whether `reset` has been called. Clients get nothing before the first reset, which marks the
+    /// start of the watch.
     has_sent_first_reset: bool,
     events: BTreeMap<u64, RetainedEvent<E>>,
     total_event_bytes: usize,

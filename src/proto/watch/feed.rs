@@ -14,8 +14,8 @@ use ringfort_base::id::NodeId;
 const FEED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The memory that a key takes in addition to its bytes.
 pub(super) const KEY_OVERHEAD_BYTES: usize = 48;
-/// The maximum number of keys in one response. The response fits into a message even if every key
-/// has the maximum length.
+/// The maximum number of keys in one response. At this limit, the response fits into a message even
+/// if every key has the maximum length.
 const PAGE_KEYS_MAX: usize = 1024;
 /// A poller (a polling node) is removed after this long without a poll. Its next poll reports a gap
 /// ([`FeedPage::has_gap`]).
@@ -40,8 +40,9 @@ pub struct FeedPage {
     /// copy.
     pub changes: Vec<(Blob, Context)>,
     pub next_cursor: Cursor,
-    /// Whether the poller may have missed changes. That is so if its cursor was missing or is no
-    /// longer in the feed, or if the tombstone of a changed key has been purged.
+    /// Whether the poller may have missed changes. This happens if the poll had no cursor, if the
+    /// cursor's position is no longer in the feed, or if the tombstone of a changed key has been
+    /// purged.
     pub has_gap: bool,
     /// The version of the cluster layout that the polled node uses.
     pub layout_version: u64,

@@ -18,8 +18,8 @@ use crate::kv::causal::Context;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{NodeId, PartitionId};
 
-/// An owner counts as responsive for this long after a response. The timeout allows for one lost
-/// long poll, in addition to the wait of the next poll.
+/// An owner counts as responsive for this long after a response. This is long enough for one long
+/// poll to be lost and for the next one to return.
 const OWNER_TIMEOUT_MS: u64 = 3500;
 /// The first reset is delayed by up to this long, until every owner has responded. Without the
 /// delay, each owner's first response would cause another reset.
@@ -68,10 +68,10 @@ struct PendingRead {
 #[derive(Debug)]
 struct LastRead {
     read_context: Context,
-    /// The causal context of the last reported change whose read found no object. Such a read
-    /// returns an empty context, so only the reported context distinguishes one deletion from the
-    /// next. This happens after a deletion in a strong (linearizable) bucket, and after a tombstone
-    /// is purged.
+    /// The causal context that the owner reported for the last deletion, if the read found no
+    /// object. Such a read returns an empty context, so only the reported context distinguishes one
+    /// deletion from the next. A read finds no object after a deletion in a strong (linearizable)
+    /// bucket, and after a tombstone is purged.
     deletion_context: Context,
 }
 
@@ -136,8 +136,8 @@ impl Tracker {
         tracker
     }
 
-    /// Takes the owners to poll from the cluster's partition layout. A change in any partition's
-    /// quorum causes a reset.
+    /// Updates the set of owners to poll, using the cluster's partition layout. A change in any
+    /// partition's quorum causes a reset.
     pub fn adopt_layout(&mut self, layout: &Layout, replication: BucketReplication) {
         let quorums = layout.assignments().map(|(_, assignment)| PartitionQuorum {
             epoch: assignment.epoch,
@@ -186,8 +186,8 @@ impl Tracker {
         };
 
         owner.cursor = Some(page.next_cursor);
-        // An owner with a newer layout does not count as responsive, because this node may be
-        // polling the wrong owners.
+        // An owner with a newer layout does not count as responsive. This node's layout is then
+        // outdated, so it may be polling the wrong owners.
         if page.layout_version <= self.layout_version {
             owner.last_response_ms = Some(now_ms);
         }
@@ -387,8 +387,9 @@ impl Tracker {
         let mut has_changed = false;
         let has_new_reports = self.pending_reads.contains_key(key);
         if let Some(read_context) = read_context {
-            // A read without a reporter produces no event, and is not cached. If it were cached,
-            // later reports of the same change would be dropped as duplicates.
+            // A forced read may have no reporting owner. Such a read produces no event, and is not
+            // cached. If it were cached, later reports of the same change would be dropped as
+            // duplicates.
             if let Some((_, reported_context)) = pending_read
                 .reports
                 .iter()

@@ -18,7 +18,8 @@ const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const VERSION_CLOCK_REFRESH_MS: u64 = 50;
 
 /// The clock that timestamps new versions of values. It caches the time, and advances it with the
-/// monotonic clock. So a jump of this node's wall clock cannot affect a version's timestamp.
+/// monotonic clock. So a jump of this node's wall clock between two refreshes does not affect the
+/// timestamps.
 #[derive(Default)]
 pub(super) struct VersionClock {
     /// The difference between the cached time and the monotonic clock, in wrapping arithmetic.
@@ -134,8 +135,9 @@ impl Cluster {
         }
     }
 
-    /// How far this node's clock may be behind the cluster's time. Add the result to a TTL that is
-    /// measured by the local clock, so that the TTL does not expire early.
+    /// How far this node's clock may be behind the cluster's time. Add the result to an expiry time
+    /// that was computed from the local clock. Otherwise that time would pass early by the
+    /// cluster's time.
     pub fn local_clock_lag_ms(&self) -> u64 {
         match self.time() {
             Some(time) if time.uncertainty_ms > 0 => {
@@ -145,8 +147,9 @@ impl Cluster {
         }
     }
 
-    /// Whether this node knows the clocks of all owners, or has waited long enough for them. Use
-    /// this check for work that must continue while most nodes are unreachable.
+    /// Whether this node knows the clocks of all owners, or has waited long enough for them.
+    /// Because of the time limit, this check suits work that must continue while most nodes are
+    /// unreachable.
     pub fn has_waited_for_clocks(&self) -> bool {
         if time::millis(self.started_at.elapsed()) > TASK_POLL_DELAY_MS_MAX {
             return true;

@@ -1,5 +1,5 @@
-//! Chooses the node for work that any node can do. Examples are the deployed app's stateful
-//! objects, timers and jobs, and replication to a second site. A node is *fit* if it is up and
+//! Chooses the node for work that any node can do. Examples are running the deployed app's stateful
+//! objects, timers and jobs, and replicating to another cluster. A node is *fit* if it is up and
 //! serving, and neither impaired nor drained (taken out of client traffic by an operator). An unfit
 //! node still votes in Raft and responds to requests. It is chosen for work only if no fit node is
 //! left.

@@ -14,8 +14,8 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_store::hints::{HintFiles, hint_bytes};
 
-/// A segment holds about 17,000 keys of 24 bytes. A key appears at most once per segment, however
-/// often it is written.
+/// The size at which a segment is closed. It then holds about 17,000 keys of 24 bytes. A key
+/// appears at most once per segment, however often it is written.
 const SEGMENT_BYTES: u64 = 512 * 1024;
 /// The size limit of the open segment, which keeps growing while hints cannot be saved. Further
 /// hints are dropped.
@@ -23,8 +23,9 @@ const OPEN_SEGMENT_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
 /// The size limit of the hints for all nodes together. It fits 34 million keys of 24 bytes, or
 /// three days at 111 writes a second.
 const DISK_BYTES_MAX: u64 = 1 << 30;
-/// If at most this many hints of a segment fail, they move to the end of the queue. If more fail,
-/// the receiving node probably refuses everything, so the same segment is retried.
+/// If at most this many hints of a segment cannot be delivered, they move to the end of the queue.
+/// If more deliveries fail, the receiving node probably refuses everything, so the same segment is
+/// retried.
 const REQUEUED_HINTS_MAX: usize = 1000;
 
 /// The last segment of a queue, to which new hints are appended.
@@ -74,7 +75,8 @@ pub struct Hints {
     dropped_count: AtomicU64,
 }
 
-/// Logs and discards a file error, because anti-entropy repairs the keys of lost hints.
+/// Logs and discards a file error. Losing hints is safe, because anti-entropy repair still delivers
+/// their keys.
 fn ok_or_log<T>(result: io::Result<T>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
@@ -137,7 +139,7 @@ impl Hints {
         self.queues.lock().values().map(queue_bytes).sum()
     }
 
-    /// The number of hints that were dropped since the start, because the open segment was full.
+    /// How many hints have been dropped because the open segment was full, since this node started.
     pub fn dropped_count(&self) -> u64 {
         self.dropped_count.load(Ordering::Relaxed)
     }

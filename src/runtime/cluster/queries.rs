@@ -245,8 +245,8 @@ impl Cluster {
     /// The index up to which a node has applied the Raft log of the control state. `None` if the
     /// node does not respond.
     pub async fn applied_index_of(self: &Arc<Self>, node: NodeId) -> Option<u64> {
-        // Every response carries the index, so any request would do. A node can answer
-        // `LastSeenPositions` from memory, whatever state it is in.
+        // Every response carries the index, so any request would do. `LastSeenPositions` is used
+        // because a node can always answer it from memory.
         let body = self
             .request_frame(Request::LastSeenPositions, DIAGNOSIS_TIMEOUT)
             .encode();

@@ -26,7 +26,7 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::Member;
 use ringfort_proto::control::part::Drain;
 
-/// The load figures that a node reports by gossip.
+/// The load metrics that a node reports by gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LoadReport {
     /// The CPU load, in percent of the machine's processors.
@@ -64,7 +64,7 @@ impl LoadReport {
     }
 }
 
-/// The latest load figures and alarms of this node.
+/// The latest load metrics and alarms of this node.
 #[derive(Default)]
 pub(super) struct LocalReport {
     load: LoadReport,
@@ -141,8 +141,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the unreachable peers if they cost this node its quorum, while the other nodes still
-    /// have a quorum. Clients should then use another node. In all other cases the set is empty.
+    /// Returns the unreachable peers if the live nodes form a quorum, but those that this node can
+    /// reach do not. Clients should then use another node. In all other cases the set is empty.
     pub fn needed_unreachable_nodes(&self) -> BTreeSet<NodeId> {
         let unreachable_nodes = self.unreachable_nodes();
         let state = self.control.state();
@@ -164,8 +164,8 @@ impl Cluster {
         }
     }
 
-    /// Whether this node has ever seen a majority of the data-owning nodes up since its start.
-    /// Until then this node knows too few nodes to route requests.
+    /// Whether, at any time since its start, this node has known a majority of the data-owning
+    /// nodes to be up. Until then this node knows too few nodes to route requests.
     #[must_use]
     pub fn has_seen_majority(&self) -> bool {
         if self.has_seen_majority.load(Ordering::Acquire) {
@@ -253,7 +253,7 @@ impl Cluster {
     }
 
     /// Stores the peers' reports. Subscribers are woken only by a change of status. The load
-    /// figures wake nobody, because they change with every report.
+    /// metrics wake nobody, because they change with every report.
     pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
         let status_of = |(node, peer): (&NodeId, &PeerState)| {
             (

@@ -1,8 +1,8 @@
 //! Coalesces catch-up queries, with which this node fetches the latest metadata from the Raft
 //! leader. Only one query runs at a time. Callers that arrive during a query share the next query,
 //! because the running query may predate the change that they need. So every caller gets a fresh
-//! result, and a flood of requests for unknown names (of buckets, for example) causes no flood of
-//! queries.
+//! result, but the leader is not flooded. For example, each request for an unknown bucket needs a
+//! catch-up, yet a flood of such requests causes few queries.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,7 +20,7 @@ pub(crate) struct CatchUpCoalescer {
 impl CatchUpCoalescer {
     /// Returns once a query that started after this call has finished, successfully or not. An
     /// older query may predate the change that the caller needs. Runs `query` only if no other
-    /// caller's query qualifies.
+    /// caller has completed such a fresh query.
     pub(crate) async fn wait_for_fresh_query(&self, query: impl Future<Output = ()>) {
         let seq_at_call = self.last_started_seq.load(Ordering::Acquire);
         let mut last_finished_seq = self.last_finished_seq.lock().await;

@@ -18,8 +18,9 @@ use ringfort_proto::access::scope::Need;
 /// A node refuses operator and admin actions if its last contact with the Raft group is older than
 /// this. So a revoked token can perform those actions for at most this long.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(2);
-/// How long an operator's or admin's request waits for contact. This is about the length of a
-/// leader election, so requests survive an election. A refusal still arrives within two seconds.
+/// How long an operator's or admin's request waits for contact. The wait is roughly as long as a
+/// leader election, so requests survive an election. It is also short enough for a refusal to
+/// arrive within two seconds.
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the caller is admitted without contact. The machine's owner always is.

@@ -41,14 +41,15 @@ pub struct View {
     /// The members that own a partition.
     pub(crate) owners: BTreeSet<NodeId>,
     buckets: BTreeMap<BucketId, BucketInfo>,
-    /// The hash of each bucket's name. Older buckets are omitted; see [`Self::idempotency_scope`].
+    /// The hash of each bucket's name. Buckets that predate name-based idempotency scopes are
+    /// omitted; see [`Self::idempotency_scope`].
     name_hashes: HashMap<BucketId, u64>,
     /// Buckets that are replicated with a second site (another cluster).
     linked_buckets: BTreeSet<BucketId>,
     /// Buckets that refuse requests because their restore is unfinished.
     restoring_buckets: BTreeSet<String>,
-    /// Maps each bucket that mirrors a file to the name of its source (the scheduled import that
-    /// writes the bucket).
+    /// The name of each mirror bucket's source, by bucket name. A source is a scheduled import,
+    /// which keeps the mirror bucket equal to a file.
     mirror_sources: BTreeMap<String, String>,
     /// The change log of each bucket that has one. Change logs feed sinks, which deliver changes to
     /// other systems.
@@ -59,9 +60,9 @@ impl View {
     /// Builds the successor of this view. `required_index` stays the same if the change does not
     /// affect data requests.
     ///
-    /// The reason is that a leader can die after it has notified only one node of a change. The
-    /// other nodes then lack the change until the next election. Requests should wait for that
-    /// election only if they depend on the change.
+    /// This avoids needless waits. A Raft leader can die after it has notified only one node of a
+    /// change, and the other nodes then lack the change until the next election. If
+    /// `required_index` advanced, they could not serve that node's requests until then.
     pub fn successor(&self, index: u64, state: Arc<State>) -> Self {
         // Make the comparison below ignore the parts that do not affect data requests, by copying
         // them from the new state.
@@ -152,8 +153,8 @@ impl View {
         }
     }
 
-    /// How much longer this tombstone must be retained for the second site, even if that site has
-    /// received it.
+    /// How much longer this tombstone must be retained, even if the second site has already
+    /// received it. The result is 0 unless the bucket is replicated with a second site.
     pub fn tombstone_retention_left_ms(
         &self,
         key: &IndexKey,
@@ -174,9 +175,9 @@ impl View {
     }
 
     /// Returns the namespace of an `Idempotency-Key`: the bucket and the key that is written. The
-    /// bucket is identified by its name, so that a second site recognises a retry. An older bucket
-    /// is still identified by its id, because changing its namespace would apply a retried write
-    /// twice.
+    /// bucket is identified by its name, so that a second site recognises a retry. A bucket that
+    /// predates this scheme is still identified by its id. If its namespace changed, a retried
+    /// write would not be recognised and would apply twice.
     pub fn idempotency_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name_hash) => [&name_hash.to_le_bytes(), key.user_key()].concat(),

@@ -1,7 +1,7 @@
 //! Fault injection that simulates the passing of months, for tests. The keyword `age=SECONDS` in
-//! the fault-injection file sets the elapsed time. The node detects jumps by comparing the wall
-//! clock with the time since boot, and removes no expired values for days after a jump. So this
-//! module advances both clocks together. Timeouts and leases still use the real time.
+//! the fault-injection file sets the elapsed time. This module advances the wall clock and the time
+//! since boot together. If only the wall clock advanced, the node would detect a clock jump, and
+//! would remove no expired values for days. Timeouts and leases still use the real time.
 
 use std::path::Path;
 

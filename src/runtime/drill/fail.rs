@@ -117,8 +117,8 @@ pub fn maybe_panic_in_body_producer() {
     }
 }
 
-/// Clears the flag, and returns whether it was set. Loading it first avoids a write in the usual
-/// case.
+/// Clears the flag, and returns whether it was set. The load before the swap avoids a write in the
+/// usual case, in which the flag is clear.
 fn take_flag(flag: &AtomicBool) -> bool {
     flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::SeqCst)
 }
@@ -179,7 +179,8 @@ fn exhaust_memory() {
     let allocating_thread = thread::Builder::new().name("drill".to_owned()).spawn(|| {
         let mut allocations = Vec::new();
         loop {
-            // The bytes must not be zero, or the kernel would not back the pages.
+            // Fill with non-zero bytes. Zeroed pages would never be written, and so would take no
+            // physical memory.
             allocations.push(vec![1_u8; ALLOCATION_BYTES]);
             std::hint::black_box(&allocations);
         }

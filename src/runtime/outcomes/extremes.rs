@@ -1,5 +1,6 @@
 //! Tracks the slowest requests and the busiest keys of this machine. Each list covers the current
-//! period and the previous period; see [`RequestExtremes::begin_period`].
+//! period and the previous period. The diagnostics subsystem starts a new period at a fixed
+//! interval, with [`RequestExtremes::begin_period`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +20,8 @@ pub const ROWS_MAX: usize = 20;
 /// uploads do not fill the list.
 const ROWS_PER_SERIES_MAX: usize = 3;
 
-/// Faster requests are never listed, so checking them costs only one comparison.
+/// Requests that are faster than this are never listed. Skipping such a request costs only one
+/// comparison.
 const SLOW_REQUEST_US_MIN: u64 = 10_000;
 
 /// To find the busiest keys, one request in this many is sampled.

@@ -134,8 +134,8 @@ impl OutboundConnector {
 
         let configured_cas = self.authorities.clone();
         let load_cas = move || match configured_cas {
-            // A container may have no system trust store, so a failure to load that store is
-            // ignored.
+            // If CAs are configured, the system's trust store is optional, because a container may
+            // have none.
             Some(configured_cas) => roots::load(Some(&configured_cas))
                 .map(|configured_cas| {
                     [configured_cas, roots::load(None).unwrap_or_default()].concat()

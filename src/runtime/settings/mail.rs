@@ -24,13 +24,13 @@ pub struct MailOptions {
     password: Option<Password>,
     pub from: String,
     pub to: Vec<String>,
-    /// The recipients of the app's alarms, each as `ALARM=ADDRESS`.
+    /// The recipients of the alarms that the deployed app raises, each as `ALARM=ADDRESS`.
     pub alarm_recipients: Vec<String>,
     /// The trusted certificate authorities, as PEM text or a file name. `None` uses the system's
     /// trust store.
     pub authorities: Option<String>,
-    /// Whether this machine ignores the cluster's `mail_ca`. It does so to protect the password in
-    /// its local `mail_password_file`.
+    /// Whether this machine ignores the cluster's `mail_ca`. With that setting, an admin could
+    /// impersonate the relay and steal the password in this machine's `mail_password_file`.
     ignores_cluster_ca: bool,
     /// Whether to send a mail each Monday even if nothing is wrong. A missing weekly mail then
     /// shows that sending is broken.

@@ -81,8 +81,8 @@ pub fn passwords_to_drop(
 }
 
 /// Whether the mail password must be removed along with `changes`. For an admin, even the first
-/// value of the cluster's mail server setting counts as a change of server. The password may belong
-/// to a server that is set only in a machine's configuration file.
+/// value of the cluster's mail server setting counts as a change of server. The reason is that the
+/// stored password may belong to a server that is set only in a machine's configuration file.
 fn drops_mail_password(
     settings: &Settings,
     changes: &SettingChanges,

@@ -76,12 +76,13 @@ fn unknown_setting_error(key: &str) -> NodeError {
         .into()
 }
 
-/// Returns the settings to include in a backup. Passwords and URLs with a secret are omitted, as
-/// are two more settings.
+/// Returns the settings to include in a backup. Omits passwords, URLs that contain a secret,
+/// `hub_url` and `update_window`.
 ///
 /// `hub_url` is omitted, because a restored cluster must not report to the vendor under the
 /// original's identity. `update_window` (the time for automatic upgrades) is omitted, because a
-/// restored cluster does not know which releases were rolled back.
+/// restored cluster does not know which releases were rolled back, and could install one of them
+/// again.
 pub fn settings_for_backup(state: &State) -> BTreeMap<String, String> {
     let settings = state
         .sections
@@ -166,8 +167,8 @@ impl Configuration {
     }
 
     /// Changes several settings atomically. An empty value removes a setting. Nothing changes if
-    /// any key or value is invalid. Some keys are reserved for the machine's owner, and fail the
-    /// call for anyone else.
+    /// any key or value is invalid. Some keys may be changed only by the machine's owner (a person
+    /// with local access). For anyone else, such a key makes the call fail.
     pub async fn set(
         &self,
         caller: &Caller,

@@ -31,7 +31,7 @@ pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
     }
 }
 
-/// When a worker's next round begins. If the event to wait for has already occurred during the
+/// When a worker's next round begins. If a variant's event has already occurred during the current
 /// round, the next round begins at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wake {

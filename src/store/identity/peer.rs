@@ -1,7 +1,7 @@
 //! The certificate that a node presents to other nodes. It names the cluster and the node. It is
 //! valid for client authentication only, so it cannot replace the server certificate that the node
-//! presents to clients. It never expires, because peers accept a node only while it is a cluster
-//! member.
+//! presents to clients. It needs no expiry date, because peers accept a node only while it is a
+//! cluster member.
 //!
 //! A *voucher* is a further certificate for the node's key, signed by the member that admitted the
 //! node. A peer that does not know the node's key yet can verify the voucher with that member's
@@ -141,8 +141,8 @@ fn read_vouchers(dir: &Path, limit: usize) -> Result<String, IdentityError> {
         .collect())
 }
 
-/// The parameters of a node's certificate. It is valid from 1970, because a clock that was never
-/// set often shows that year.
+/// The parameters of a node's certificate. It is valid from 1970, so that a peer whose clock was
+/// never set still accepts it.
 pub(super) fn certificate_params(
     cluster: ClusterId,
     node: NodeId,

@@ -105,8 +105,8 @@ pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError>
     }
 
     let key = super::generate_key()?;
-    // The name must differ from that of the old authority, because some clients select a trusted
-    // authority by name alone.
+    // Append a hash of the key, so that the name differs from the old authority's. Some clients
+    // select a trusted authority by name alone.
     let name = format!(
         "Ringfort cluster {cluster} {:.8}",
         codec::hex(&checksum::sha256(&[key.public_key_raw()]))

@@ -27,7 +27,7 @@ const _: () = assert!(
 
 const SERVER_FILE: &str = "server.pem";
 
-/// The latest issue time, in Unix seconds. The limit exists because the year in a certificate has
+/// The upper limit for a certificate's issue time, in Unix seconds. The year in a certificate has
 /// only four digits.
 const ISSUE_TIME_S_MAX: u64 = 200_000_000_000;
 

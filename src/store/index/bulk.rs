@@ -1,7 +1,7 @@
-//! Reads large objects through a small, separate cache. In the main cache, one download would evict
-//! the Bloom filters that every other read needs. The `lsm-tree` crate binds each table to one
-//! block cache when it opens the table. So this module opens each table a second time, with the
-//! separate cache.
+//! Reads large objects through a small, separate cache. If they went through the main block cache,
+//! one file download would evict the Bloom filters that every other read needs. The `lsm-tree`
+//! crate binds each table to one block cache when it opens the table. So this module opens each
+//! table a second time, with the separate cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::cache_size;
 use crate::index::view::View;
 
-/// The cache is large enough for one firmware image that many devices download.
+/// Enough for one popular file, such as a firmware image that many devices download.
 const CACHE_BYTES: u64 = 24 << 20;
 
 pub(super) struct BulkReader {

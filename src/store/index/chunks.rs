@@ -47,9 +47,9 @@ struct ChunkWriter {
     appender: Appender,
     /// The buckets whose large objects are stored in chunk files, each with its garbage.
     garbage_by_bucket: BTreeMap<BucketId, BucketGarbage>,
-    /// The bytes in chunk files that the last batch of changes made obsolete. The caller's next
-    /// [`Index::add_garbage`] includes these bytes. They are subtracted there, because they are not
-    /// garbage of the tree.
+    /// The bytes in chunk files that the last batch of changes made obsolete. The caller reports
+    /// all obsolete bytes of the batch to [`Index::add_garbage`]. That method subtracts this
+    /// amount, so that only garbage in the tree is counted there.
     replaced_chunk_bytes: u64,
     /// Files that garbage collection has emptied. Tables on disk may still point into them. Sealing
     /// the memtable moves these files to `sealed_obsolete_files`, and they are deleted once that
@@ -147,8 +147,8 @@ impl ChunkedIndex {
         Ok(Some(tree_entry))
     }
 
-    /// Appends a large object to a chunk file. Returns the entry for the tree: a pointer, the
-    /// object itself, or `None` for a deletion.
+    /// Appends `object` to a chunk file if it is large and its bucket uses chunk files. Returns the
+    /// entry for the tree: a pointer, the object itself, or `None` for a deletion.
     fn offload_if_large(
         &self,
         writer: &mut ChunkWriter,

@@ -1,8 +1,8 @@
 //! The compactor: the thread that writes the tables of the storage index, an LSM tree. It flushes
 //! memtables, and runs *merges*. A merge is an ordinary compaction, or one step of a *reclaim
-//! pass*. Such a pass frees the space of *garbage* (removed and replaced values). The compactor
-//! replaces the worker of the LSM library fjall. That worker ignores free disk space, and exits as
-//! soon as the disk is full.
+//! pass*. Such a pass frees the space of *garbage* (removed and replaced values). The LSM library
+//! fjall has its own worker thread for this. It is not used, because it ignores free disk space and
+//! exits as soon as the disk is full.
 //!
 //! If a merge reads a damaged table, merges are suspended until that table is replaced. Flushes
 //! continue.
@@ -188,8 +188,8 @@ fn is_damage(error: &lsm_tree::Error) -> bool {
 impl Worker {
     fn new(levels: Levels, shared: Arc<Shared>) -> Self {
         let now = time::mono();
-        // If any table has tombstones, the previous process may have left garbage behind. Its
-        // amount is unknown, so assume the maximum.
+        // If any table has tombstones, the previous process may have left garbage behind. The
+        // amount is unknown, so count all table bytes as garbage.
         let tables = levels.tables();
         if has_tombstones(&tables) {
             shared
@@ -253,7 +253,7 @@ impl Worker {
         {
             self.run_reclaim_step()?;
 
-            // Flushes continue during a long step, and may have filled level 0.
+            // A helper thread flushes memtables during a long step, and may have filled level 0.
             if self.levels.is_level_0_full() {
                 self.next_compaction_at.get_or_insert_with(time::mono);
             }

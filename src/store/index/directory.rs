@@ -36,8 +36,8 @@ pub(crate) const DB_DIR: &str = "db";
 const CHUNKS_DIR: &str = "chunks";
 pub(super) const DAMAGED_DIR: &str = "damaged";
 const CHECK_REQUEST_FILE: &str = "REBUILD";
-/// Releases up to 0.5.0 rebuilt the tree by copying it. If such a rebuild was interrupted, this
-/// directory may hold its complete copy.
+/// Releases up to 0.5.0 rebuilt the tree by copying it. This directory holds a complete copy that
+/// an interrupted rebuild has not yet renamed to `DB_DIR`.
 const COMPLETE_REBUILD_DIR: &str = "db.fresh";
 /// Like [`COMPLETE_REBUILD_DIR`], but for an incomplete copy.
 const PARTIAL_REBUILD_DIR: &str = "db.rebuild";
@@ -64,16 +64,18 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     })
 }
 
-/// Opens the index under `dir`, and salvages what is damaged. The journal replays its commit groups
-/// (batches of records) starting at number `checkpoint_group`, which is `None` if unknown. Fails
-/// with `Corrupt` only if no table is left. [`replace_missing`] can then create an empty index.
+/// Opens the index under `dir`, and salvages what is damaged. `checkpoint_group` is the number of
+/// the first commit group (batch of records) that the journal will replay, or `None` if unknown.
+/// Fails with `Corrupt` only if no table is left. [`replace_missing`] can then create an empty
+/// index.
 pub fn open(dir: &Path, checkpoint_group: Option<u64>) -> Result<OpenIndex, IndexError> {
     finish_legacy_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
     let mut repairer = Repairer::new(dir, &gaps);
 
-    // Before a salvage installs its new manifest, it records the lost key ranges as unverified
-    // gaps. So if there are unverified gaps, a salvage may have been interrupted.
+    // A salvage first records the lost key ranges as gaps in the state `Unverified`, and then
+    // installs its new list of tables. So if such gaps exist, a salvage may have been interrupted,
+    // and damaged tables may still be listed.
     let must_check_all_tables = is_check_requested(dir) || !gaps.unverified_partitions().is_empty();
     let manifest = repairer.read_or_rebuild_manifest(checkpoint_group)?;
     if must_check_all_tables {
@@ -124,8 +126,8 @@ fn is_check_requested(dir: &Path) -> bool {
     dir.join(CHECK_REQUEST_FILE).exists()
 }
 
-/// Opens the tree, and reads its [`IndexPosition`] entry. If that entry's block is damaged, the
-/// read reveals it in time for a repair at startup.
+/// Opens the tree, and reads its [`IndexPosition`] entry. The value is discarded: the read only
+/// reveals a damaged block now, while startup can still repair it.
 fn open_tree(dir: &Path) -> Result<FjallIndex, IndexError> {
     // fjall panics on some kinds of damage, which must not end the process.
     let tree = catch_unwind(AssertUnwindSafe(|| FjallIndex::open(&dir.join(DB_DIR))))
@@ -330,7 +332,8 @@ pub enum ExamineOutcome {
         position: Option<IndexPosition>,
         last_seqno: Option<u64>,
     },
-    /// No object was visited, because the intact tables alone would show outdated objects.
+    /// These tables are damaged. No object was visited, because the intact tables alone could show
+    /// outdated objects.
     DamagedTables(Vec<DamagedTable>),
 }
 

@@ -85,8 +85,8 @@ pub struct FjallIndex {
     dir: PathBuf,
     cache_bytes: u64,
     bulk_reader: OnceLock<BulkReader>,
-    /// Whether the index's user will salvage damaged tables. If false, writes fail once a merge has
-    /// read a damaged table.
+    /// Whether the code that uses this index will salvage damaged tables. If false, writes fail
+    /// once a merge has read a damaged table.
     is_salvage_expected: AtomicBool,
     /// The bytes of values that the changes in the active memtable have made obsolete.
     unsealed_garbage_bytes: AtomicU64,
@@ -193,7 +193,8 @@ impl FjallIndex {
             .map_err(|error| from_io(&error))
     }
 
-    /// Returns a checksum verification for each table that may hold keys in `from..to`.
+    /// Returns a `TableCheck`, which verifies a file's checksum, for each table that may hold keys
+    /// in `from..to`.
     pub(crate) fn table_checks(&self, from: &[u8], to: &[u8]) -> Vec<TableCheck> {
         let bounds = (Bound::Included(from), Bound::Excluded(to));
         let view = self.views.current();
@@ -318,8 +319,9 @@ impl FjallIndex {
         self.is_memtable_full(memtable_bytes)
     }
 
-    /// Whether a memtable of this size should be sealed. Sealing takes the tree's lock, so the
-    /// limit is doubled while a merge is about to hold that lock.
+    /// Whether a memtable of this size should be sealed. A finishing merge holds the tree's lock,
+    /// and sealing would have to wait for that lock. So the limit is doubled while a merge
+    /// finishes.
     fn is_memtable_full(&self, memtable_bytes: u64) -> bool {
         let limit_bytes = cache_size::scaled_for_tests(INDEX_MEMTABLE_BYTES);
         if self
@@ -334,8 +336,8 @@ impl FjallIndex {
     }
 
     /// Applies backpressure: waits while flushes or merges are behind. Returns the memtable for the
-    /// next changes. fjall's own inserts also apply backpressure, but they would needlessly write
-    /// each change to fjall's journal.
+    /// next changes. fjall's insert methods include such backpressure, but are not used because
+    /// they also write each change to fjall's journal.
     fn wait_for_write_capacity(&self) -> Result<Arc<Memtable>, IndexError> {
         loop {
             self.compactor.check_failure()?;
@@ -363,10 +365,10 @@ impl FjallIndex {
         }
     }
 
-    /// Waits until no sealed memtable is left. The tree drops a memtable only after its tables are
-    /// in the synced manifest, when its changes are durable. Waiting for the tables to reach a
-    /// sequence number would not work, because a merge may drop the newest change if it is a
-    /// tombstone.
+    /// Waits until no sealed memtable is left. The sealed changes are then durable, because the
+    /// tree drops a memtable only after its tables are in the synced manifest. Waiting for the
+    /// newest sequence number to appear in a table could hang: if that change is a tombstone, a
+    /// merge may drop it.
     fn poll_for_flush(&self, interval: Duration, deadline: Instant) -> Result<(), IndexError> {
         while self.views.current().sealed_memtable_count() > 0 {
             self.compactor.check_failure()?;
@@ -606,8 +608,8 @@ impl Index for FjallIndex {
         total_file_bytes(self.views.current().tables())
     }
 
-    /// Lists the files from the tree itself, because a published view may name a manifest that the
-    /// engine has just deleted. This call may wait for the tree's lock.
+    /// Asks the engine for its current files. The copy in `self.views` can lag, and may name a
+    /// manifest that the engine has just deleted. This call may wait for the tree's lock.
     fn files(&self) -> Vec<PathBuf> {
         let _reopen_lock = self.database.lock();
         let version = self.views.current().tree.current_version();

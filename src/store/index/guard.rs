@@ -25,7 +25,7 @@ const MARGIN_BYTES: u64 = 8 * 1024 * 1024;
 /// A compaction checks the free space each time it has written this many bytes. A compaction that
 /// writes less than this in total may use part of the [`MARGIN_BYTES`].
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 1024 * 1024;
-/// How many of the newest table files [`Filter::sync_output`] syncs. Syncing a table that is
+/// How many of the newest table files `GuardFilter::sync_output` syncs. Syncing a table that is
 /// already on disk costs almost nothing.
 const SYNCED_FILES_MAX: usize = 8;
 

@@ -20,15 +20,15 @@ use crate::index::view::ViewPublisher;
 use crate::index::{IndexError, guard};
 
 /// The deepest level. Flushes write to level 0, the top level. The other levels fill from the
-/// deepest upward.
+/// deepest upward. A level is *used* if it holds a table.
 const LAST_LEVEL: u8 = 6;
 /// The engine's default table size.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's default for the number of tables at which level 0 is compacted.
 const LEVEL_0_TABLES_MAX: usize = 4;
-/// While level 0 is small, its tables are merged only with each other. It counts as small while it
-/// is below two limits: [`LEVEL_0_SELF_MERGE_BYTES_MAX`], and `input size / LEVEL_0_SHARE_DIVISOR`.
-/// The input size is that of a merge of level 0 into the next level.
+/// Suppose that merging level 0 into the next level would read N bytes. While level 0 is smaller
+/// than both `N / LEVEL_0_SHARE_DIVISOR` and [`LEVEL_0_SELF_MERGE_BYTES_MAX`], its tables are
+/// merged only with each other instead.
 const LEVEL_0_SHARE_DIVISOR: u64 = 8;
 const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
 /// The maximum input size of a merge that Ringfort plans. It does not limit the merges that the
@@ -183,9 +183,9 @@ impl Levels {
         self.compact_if_room(live_bytes, || self.with_background_flushes(merge))
     }
 
-    /// Merges level 0 into the next used level. If that merge would be too large, merges level 0
-    /// into the empty level directly above the used level. Tables that are flushed meanwhile stay
-    /// in level 0.
+    /// Merges level 0 into level N, the first non-empty level below it (or the last level, if all
+    /// are empty). If that merge would be too large and N > 2, merges into the empty level N - 1
+    /// instead. Tables that are flushed meanwhile stay in level 0.
     pub(super) fn drain_level_0(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.level_tables(0).is_empty() {
             return Ok(CompactionOutcome::NothingToDo);
@@ -193,7 +193,9 @@ impl Levels {
 
         let next_used_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
         let merged_bytes = live_bytes + total_file_bytes(&self.level_tables(next_used_level));
-        // Never fill an empty level 1, because `rewrite_table` needs an empty level.
+        // If the next used level is 1 or 2, merge into it whatever the size. With 1, there is no
+        // empty level to fall back to. With 2, the `else` branch would fill level 1, which may be
+        // the last empty level. `rewrite_table` needs an empty level.
         if next_used_level <= 2
             || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
         {
@@ -271,7 +273,7 @@ impl Levels {
 
             let strategy = strategy_to_merge_level(levels_above.len());
             // Merge only if the input is exactly the marker and the table. With any other input,
-            // the guard could drop the newest value of a key.
+            // the `CompactionGuard` could drop the newest value of a key.
             if let Choice::Merge(input) = self.preview_compaction(&strategy)
                 && input.table_ids == [marker_id, id].into_iter().collect()
             {
@@ -299,8 +301,8 @@ impl Levels {
         })
     }
 
-    /// Moves the used levels down, so that all empty levels other than level 0 are directly above
-    /// them.
+    /// Moves the used levels down to the deepest levels, in order, so that no empty level lies
+    /// between or below them. Level 0 stays in place.
     fn move_levels_down(&self) -> Result<()> {
         let moves = self
             .used_levels()

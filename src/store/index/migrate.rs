@@ -26,9 +26,9 @@ pub(super) fn has_current_settings(stored_options: &KeyspaceCreateOptions) -> bo
 
 /// Replaces the stored settings of a closed index. The LSM library fjall stores the settings when
 /// it creates a keyspace (a tree), and has no call to change them. So this function creates an
-/// empty template database, and atomically swaps the two settings directories. Existing tables stay
-/// readable, because each describes its own layout. Compactions convert them to the new layout over
-/// time.
+/// empty template database with the current settings. It then atomically swaps the template's
+/// settings directory with the index's. Existing tables stay readable, because each describes its
+/// own layout. Compactions convert them to the new layout over time.
 pub(super) fn replace_settings(dir: &Path) -> io::Result<()> {
     let template_dir = settings::create_template(dir)?;
     renameat_with(

@@ -2,7 +2,7 @@
 //! index's tables. The entry is the last change before each flush, so it becomes durable together
 //! with the changes that it describes. A starting node uses it to detect that the index or the
 //! journal was restored from an older copy. A repair uses it to skip the commit groups (batches of
-//! journal records) that must not be replayed.
+//! journal records) that are already in the tables.
 //!
 //! The entry's key is `END_OF_KEYS`, which no scan includes.
 
@@ -20,8 +20,8 @@ pub struct IndexPosition {
     /// The number of the first commit group that may be missing from the tables.
     pub next_group: u64,
     /// The secondary indexes on fields have their own LSM tree. This is the version of that tree's
-    /// manifest (list of tables) at the last checkpoint. A lower version on disk reveals an older
-    /// copy of that tree.
+    /// manifest (list of tables) at the last checkpoint. If the version on disk is lower, that tree
+    /// was replaced with an older copy.
     pub fields_manifest_version: u64,
 }
 

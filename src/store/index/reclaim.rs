@@ -15,8 +15,8 @@ mod tests;
 
 /// Less garbage than this is left to ordinary compactions.
 const GARBAGE_BYTES_MIN: u64 = 1024 * 1024;
-/// A table is rewritten once its garbage reaches `table size / GARBAGE_DIVISOR`. The threshold
-/// bounds the wear on flash memory.
+/// A table is rewritten once its garbage reaches `table size / GARBAGE_DIVISOR`. Rewriting tables
+/// with less garbage would cause more wear on flash memory.
 const GARBAGE_DIVISOR: u64 = 10;
 /// Replaces [`GARBAGE_DIVISOR`] while the disk is short of space.
 const LOW_SPACE_GARBAGE_DIVISOR: u64 = 100;
@@ -34,8 +34,8 @@ struct Garbage {
     tombstone_bytes: u64,
 }
 
-/// Whether a pass is worth starting: with this much new garbage, some tables may have reached the
-/// threshold of [`GARBAGE_DIVISOR`].
+/// Whether there is enough new garbage to start a pass. Half the share that [`GARBAGE_DIVISOR`]
+/// sets is enough for the whole index, because single tables may then have reached the full share.
 pub(super) fn is_worth_measuring(garbage_bytes: u64, index_bytes: u64) -> bool {
     garbage_bytes >= GARBAGE_BYTES_MIN.max(index_bytes / GARBAGE_DIVISOR / 2)
 }

@@ -4,9 +4,10 @@
 //! interrupted and repeated.
 //!
 //! A lost entry may have replaced a value in an older table, and that value must not reappear. So
-//! if the damaged table's Bloom filter contains such a key, the new table stores an empty value for
-//! the key. An empty value fails its checksum, and is therefore read as damaged. If the Bloom
-//! filter is unreadable, the range is reported as [possibly outdated](LostRange::may_be_outdated).
+//! each key that older tables hold in the lost range is looked up in the damaged table's Bloom
+//! filter. On a match, the new table stores an empty value for the key. An empty value fails its
+//! checksum, and is therefore read as damaged. If the Bloom filter is unreadable, the range is
+//! reported as [possibly outdated](LostRange::may_be_outdated).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -273,8 +274,9 @@ struct DamageContext<'a> {
 }
 
 impl DamageContext<'_> {
-    /// Whether a block's entries appear to belong to this table. After a damaged header, the reader
-    /// searches for the next block, and could mistake the bytes of a stored value for one.
+    /// Whether a block's entries appear to belong to this table. After a damaged header,
+    /// `blocks::read_pieces` searches for the next header. It could mistake the bytes of a stored
+    /// value for a block.
     fn is_plausible(&self, entries: &[InternalValue], next_key_min: &[u8]) -> bool {
         let (Some(first_entry), Some(last_entry)) = (entries.first(), entries.last()) else {
             return false;
@@ -291,9 +293,10 @@ impl DamageContext<'_> {
         is_in_order && !self.table.is_some_and(lacks_first_key)
     }
 
-    /// Handles a hole (an unreadable part of the table) that spans `keys`. The hole may have
-    /// replaced values in older tables. For each such key, writes an empty value, so that the
-    /// outdated value does not reappear. Returns the lost range, or `None` if the range is empty.
+    /// Handles a hole (an unreadable part of the table) that spans `keys`. The entries lost in the
+    /// hole may have replaced values in older tables. For each such key, writes an empty value, so
+    /// that the outdated value does not reappear. Returns the lost range, or `None` if the range is
+    /// empty.
     fn handle_hole(
         &self,
         keys: Range<Vec<u8>>,
@@ -323,8 +326,8 @@ impl DamageContext<'_> {
             let key = entry.key.user_key;
 
             // If the Bloom filter contains the key, the lookup reads the damaged block and fails.
-            // If it does not, the lookup succeeds. So a failure means that the key was probably in
-            // the hole.
+            // If the filter lacks the key, the lookup returns `Ok(None)`. So a failure means that
+            // the key was probably in the hole.
             let was_in_hole = table
                 .get(&key, SeqNo::MAX, Builder::get_hash(&key))
                 .is_err();

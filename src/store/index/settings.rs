@@ -14,9 +14,9 @@ use crate::data_dir::sync_parent;
 /// filters and block indexes, which need about 2 MiB for a million small keys. Values are cached by
 /// the kernel's page cache, which takes all free memory.
 const CACHE_DIVISOR: u64 = 512;
-/// With little memory, the block cache's size is `memory size / SMALL_CACHE_DIVISOR` instead, up to
-/// this limit. The larger share is needed because compactions evict the Bloom filters from a small
-/// page cache.
+/// On a machine with little memory, the block cache gets a larger share:
+/// `memory size / SMALL_CACHE_DIVISOR`, up to this limit. The Bloom filters must fit in the block
+/// cache there, because compactions evict them from the kernel's small page cache.
 const SMALL_CACHE_BYTES_MAX: u64 = 64 << 20;
 const SMALL_CACHE_DIVISOR: u64 = 16;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
@@ -57,9 +57,9 @@ pub(super) fn recreate_engine_files(dir: &Path) -> io::Result<()> {
         fs::remove_dir_all(dir.join(KEYSPACE_NAMES_DIR))?;
     }
 
-    // Restore `KEYSPACE_NAMES_DIR` last, because the index refuses to open while that directory is
-    // missing. (Without it, fjall would not find the keyspace's name, and would delete the
-    // keyspace.)
+    // Restore `KEYSPACE_NAMES_DIR` last, so that an interrupted repair is repeated: the index
+    // refuses to open while that directory is missing. (It must refuse, because fjall would not
+    // find the keyspace's name, and would delete the keyspace.)
     for name in [LOCK_FILE, VERSION_FILE, KEYSPACE_NAMES_DIR] {
         let path = dir.join(name);
         fs::rename(template_dir.join(name), &path)?;

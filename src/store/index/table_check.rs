@@ -1,6 +1,6 @@
-//! Compares the file of an LSM table with its checksum in the manifest (the list of tables).
-//! Scanning the keys would miss damage. A scan does not read the Bloom filters, and its blocks may
-//! come from the block cache or the kernel's page cache for years.
+//! Compares the file of an LSM table with its checksum in the manifest (the list of tables). A scan
+//! of the keys would miss damage on disk. It skips the Bloom filters, and may be served from the
+//! block cache or the kernel's page cache without touching the disk.
 
 use std::fs::File;
 use std::io;
@@ -54,8 +54,8 @@ impl TableCheck {
     }
 
     /// Reads and hashes the next `PAGE_BYTES` of the file. Returns the number of bytes read, and
-    /// the check to continue with. That check is `None` at the end of the file. Fails with
-    /// `Corrupt` if the file is damaged.
+    /// `Some(self)` for the next call. At the end of the file, compares the checksum and returns
+    /// `None` instead of `self`. Fails with `Corrupt` if the file is damaged.
     pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
         let page = read_uncached(&self.path, self.offset, PAGE_BYTES).map_err(|error| {
             match Errno::from_io_error(&error) {

@@ -21,8 +21,8 @@ pub(super) type Entries = Box<dyn DoubleEndedIterator<Item = Result<InternalValu
 type RangeScan = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries + Send + Sync>;
 
 /// The memtables and tables of a tree at one moment. A view keeps the table files from being
-/// deleted. Later inserts are visible until the active memtable is sealed (closed to writes, and
-/// queued for a flush).
+/// deleted. A view also sees later inserts, but only those made before its active memtable is
+/// sealed (closed to writes, and queued for a flush).
 pub(super) struct View {
     pub active_memtable: Arc<Memtable>,
     /// The sealed memtables, the newest first.
@@ -38,8 +38,8 @@ pub(super) struct View {
 }
 
 impl View {
-    /// Captures the current state of `tree`. `sealed_memtables` lists the newest first. Those that
-    /// have already been flushed are omitted.
+    /// Captures the current state of `tree`. `sealed_memtables` lists the newest first. The view
+    /// omits the memtables that have already been flushed.
     fn of(tree: &AnyTree, mut sealed_memtables: Vec<Arc<Memtable>>) -> Self {
         // Count the memtables before listing the tables. The entries of a concurrent flush then
         // appear in a memtable, a table or both, and are never missed.

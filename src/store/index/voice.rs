@@ -1,6 +1,6 @@
 //! Forwards the `log` output of the storage engine (fjall and lsm-tree) to `tracing`, and records
-//! its first error. The engine reports that error only in its log. Later calls to the engine fail
-//! with a bare "poisoned" error.
+//! its first error. After a failure, calls to the engine return a bare "poisoned" error, and the
+//! cause appears only in its log.
 
 use std::collections::BTreeMap;
 use std::sync::Once;

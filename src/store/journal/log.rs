@@ -18,8 +18,9 @@ pub struct Segment<F> {
     pub number: u64,
     /// The size of the file in bytes.
     pub size_bytes: u64,
-    /// The offset up to which the file has been filled with zeros. Later blocks are only reserved.
-    /// The first sync of such a block is slower, because it also writes file system metadata.
+    /// The offset up to which the file has been filled with zeros. The disk blocks after it are
+    /// only reserved. The first sync of a reserved block is slower, because it also writes file
+    /// system metadata.
     pub filled_end_offset: u64,
     pub file: F,
 }
@@ -29,7 +30,7 @@ pub struct Segment<F> {
 pub(super) enum FillMethod {
     /// Zeros are written page by page. Larger writes make Linux cache the file in large folios
     /// (runs of pages), and every sync of a small group then writes a whole folio. In a
-    /// measurement, that quadrupled the bytes written.
+    /// measurement, large folios quadrupled the bytes written.
     Pages,
     /// Zeros are written in larger pieces, for a busy journal whose groups are as large as a folio.
     /// This halves the CPU time to create a segment. Recycling old segment files would not be
@@ -52,8 +53,8 @@ const SMALL_GROUPS_BEFORE_FILL: u32 = 256;
 /// The size of each step in which reserved blocks are filled.
 const FILL_AHEAD_BYTES: u64 = 256 * 1024;
 
-/// An unfinished group is zeroed in pieces of this size, so that a large group needs no large
-/// buffer.
+/// A torn (partially written) group is zeroed in pieces of this size, so that zeroing a large group
+/// needs no large buffer.
 const ZERO_PIECE_BYTES: usize = 256 * 1024;
 
 /// A new segment is synced in steps of this size, because one large sync would delay the syncs of
@@ -65,8 +66,8 @@ pub struct Log<D: Disk> {
     pub(super) disk: Arc<D>,
     pub(super) sizes: SegmentSizes,
     pub(super) superblock_file: D::File,
-    /// The superblock's file holds two copies, in slots 0 and 1. This is the slot to write first,
-    /// because the other slot is known to be intact.
+    /// The superblock's file holds two copies, in slots 0 and 1. This slot is written first. The
+    /// other slot is known to be intact, so it survives a failed write.
     pub(super) superblock_slot: u64,
     pub(super) superblock: Superblock,
     pub(super) current_segment: Segment<D::File>,
@@ -80,8 +81,8 @@ pub struct Log<D: Disk> {
     pub(super) has_unsynced_group: bool,
     /// The superblock has not been written since the last rotation.
     pub(super) is_superblock_stale: bool,
-    /// Repairs of the current segment, which must precede any other write. They stay pending while
-    /// the disk is full.
+    /// Overwrites that recovery or a failed append has left to do. They must complete before any
+    /// other write, and stay pending while the disk is full.
     pub(super) pending_writes: Option<PendingWrites>,
     /// The number of groups since the last large group.
     pub(super) consecutive_small_groups: u32,
@@ -92,12 +93,12 @@ pub struct Log<D: Disk> {
 /// and to any file that shares its blocks with a snapshot.
 #[derive(Debug)]
 pub(super) struct PendingWrites {
-    /// The end offset of an unfinished group that must be zeroed.
+    /// The bytes from the write position up to this offset hold a torn group, and must be zeroed.
     pub(super) zero_end_offset: u64,
     /// After an unclean shutdown, the current segment's bytes up to the end of the last group. They
     /// are written again, because they may be only in the page cache.
     pub(super) bytes_to_rewrite: Vec<u8>,
-    /// The superblock as recovery read it.
+    /// The superblock as recovery read it, if its file still needs the first write after opening.
     pub(super) stored_superblock: Option<superblock::StoredSuperblock>,
 }
 
@@ -260,8 +261,8 @@ impl<D: Disk> Log<D> {
     pub fn make_room(&mut self, body_len: usize) -> Result<(), JournalError> {
         self.retry_pending_writes()?;
         if self.fits_current_segment(body_len) {
-            // Test for space by overwriting the group's future bytes with zeros. Only an actual
-            // write shows whether the file system has free blocks.
+            // Test for space by writing zeros to the range that the group will occupy. Only an
+            // actual write shows whether the file system has free blocks.
             let end_offset = self.write_position.offset + format::group_bytes(body_len) as u64;
             return write_zeros(
                 &self.current_segment.file,
@@ -372,9 +373,9 @@ impl<D: Disk> Log<D> {
         );
         self.fill_ahead(body_len, end.offset)?;
 
-        // Skip the group's trailing zeros, because the segment is already zero-filled. The last
-        // byte to write is then nonzero, so any partial write fails its checksum. Recovery thus
-        // cannot mistake a failed write for a complete group.
+        // Do not write the group's trailing zeros, because the segment already holds zeros there.
+        // If they were written, a write that failed within them would still leave a valid group.
+        // Recovery would then replay a group whose write was reported as failed.
         let len = format::len_without_trailing_zeros(&bytes);
         if let Err(source) = disk::write_all_at(
             &self.current_segment.file,
@@ -446,8 +447,8 @@ impl<D: Disk> Log<D> {
     }
 
     /// Writes and syncs an idle mark, which is an empty group. The mark proves that the preceding
-    /// group was written completely. If that group is later invalid, recovery knows that it is
-    /// damaged, not unfinished.
+    /// group was written completely. If recovery finds the preceding group invalid, the cause must
+    /// be corruption, not a torn write.
     pub fn append_idle_mark(&mut self) -> Result<Position, JournalError> {
         let end = self.append_with_flags(format::FLAG_IDLE_MARK, [])?;
         self.sync()?;
@@ -469,11 +470,11 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Records a checkpoint, and removes the segments before it. Everything before `checkpoint`
-    /// must be durable elsewhere, such as in the index, because it is no longer replayed. A
-    /// position at or before the current checkpoint is ignored. If only an idle mark follows the
-    /// position, the checkpoint covers the mark too. An `Io` error means that only the removal
-    /// failed.
+    /// Records a checkpoint (the position where replay starts), and removes the segments before it.
+    /// Everything before `checkpoint` must be durable elsewhere, such as in the store's LSM tree,
+    /// because it is no longer replayed. A position at or before the current checkpoint is ignored.
+    /// If only an idle mark follows the position, the checkpoint is placed after the mark. An `Io`
+    /// error means that only the removal failed.
     pub fn checkpoint(&mut self, checkpoint: Position) -> Result<(), JournalError> {
         let unneeded_segments = self.record_checkpoint(checkpoint)?;
         self.remove_segments(unneeded_segments)

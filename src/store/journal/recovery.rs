@@ -3,8 +3,8 @@
 //! checkpoint, where replay starts.
 //!
 //! A group is written only after its predecessor is durable. So an invalid group in the middle of
-//! the journal is corruption. An invalid last group is an unfinished write, which recovery
-//! truncates and reports.
+//! the journal is corruption. An invalid last group is treated as a torn (unfinished) write, which
+//! recovery truncates and reports.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -117,13 +117,14 @@ pub fn open<D: Disk>(
     };
 
     match log.retry_pending_writes() {
-        // Remove old segments only after the superblock is rewritten. The older of its two copies
-        // may still need them.
+        // Remove old segments only after the superblock is rewritten. Its file holds two copies,
+        // and the older copy's checkpoint may still point into an old segment.
         Ok(()) => scan.remove_segments_before(superblock.checkpoint.segment_number)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
-            // There is no space to rewrite the segment, but a sync needs none. It makes a killed
-            // process's writes durable, except those that an earlier failed sync dropped.
+            // There is no space to rewrite the segment, so only sync it. That makes durable what a
+            // killed process left in the page cache. It does not cover pages whose earlier sync
+            // failed; only the rewrite does.
             log.current_segment
                 .file
                 .sync_data()
@@ -392,9 +393,9 @@ impl<D: Disk> SegmentScan<'_, D> {
             .then_some(group)
     }
 
-    /// Whether a segment exists and was in use, as opposed to a preallocated spare. An empty
-    /// segment counts as used if its successor exists: an earlier recovery truncated its first
-    /// group.
+    /// Whether a segment exists and was in use, as opposed to a preallocated spare. A spare is
+    /// always the last segment, so an empty segment with a successor counts as used. Such a segment
+    /// is empty because an earlier recovery truncated its first group.
     fn was_in_use(&self, number: u64) -> Result<bool, JournalError> {
         if !self.segment_numbers.contains(&number) {
             return Ok(false);
@@ -477,8 +478,8 @@ impl<D: Disk> SegmentScan<'_, D> {
     }
 
     /// Whether the segment's data ends before the checkpoint, and only zeros follow. That suggests
-    /// that an older copy replaced the segment. Other damage before the checkpoint is harmless,
-    /// because those groups are not replayed.
+    /// that the file was replaced with an older copy of itself. Other damage before the checkpoint
+    /// is harmless, because those groups are not replayed.
     fn ends_before_checkpoint(&self, bytes: &[u8], checkpoint_offset: usize) -> bool {
         let last_header = group_headers(self.superblock.tag, bytes, 0).last();
         let end = last_header.map_or(format::SEGMENT_HEADER_BYTES, |(header_offset, header)| {
@@ -573,7 +574,7 @@ pub(super) fn group_headers(
 ) -> impl Iterator<Item = (usize, format::GroupHeader)> + '_ {
     let first_offset = start.next_multiple_of(format::GROUP_ALIGN);
 
-    // A header starts with its magic, so none starts in the trailing zeros.
+    // A header starts with nonzero magic bytes, so no header starts in the trailing zeros.
     (first_offset..format::len_without_trailing_zeros(bytes))
         .step_by(format::GROUP_ALIGN)
         .filter_map(move |offset| {

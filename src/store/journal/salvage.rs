@@ -96,8 +96,8 @@ fn read_segment(
     let mut previous_end = format::SEGMENT_HEADER_BYTES;
 
     for (offset, header) in recovery::group_headers(tag, bytes, 0) {
-        // A gap between two groups holds a group whose header is damaged. If several consecutive
-        // groups are missing, the whole gap is attributed to the last of them.
+        // A gap between two groups holds a group whose header is damaged. If the gap spans several
+        // groups, all its records are stored under the last group's number.
         if let Some(body) = bytes.get(previous_end + format::GROUP_HEADER_BYTES..offset)
             && header.group_number > 1
             && !groups.contains_key(&(header.group_number - 1))
@@ -147,7 +147,8 @@ fn declared_segment_size(bytes: &[u8]) -> Option<u64> {
 }
 
 /// Reads the journal's tag from the segment's first group header. Falls back to the segment header
-/// if that group header is damaged. A wrong tag is harmless, because no group matches it.
+/// if that group header is damaged. The fallback is not verified. A wrong tag is harmless, because
+/// no group matches it.
 fn read_segment_tag(bytes: &[u8]) -> Option<u64> {
     let u64_at = |offset: usize| Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?));
     let first_group_bytes = bytes.get(format::SEGMENT_HEADER_BYTES..)?;

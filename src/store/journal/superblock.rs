@@ -1,8 +1,8 @@
 //! The superblock records the node that owns the journal, where replay starts, and the last durable
 //! group (batch of records). Its file holds two copies, in slots of 4 KiB. The slots are written
 //! and synced one after the other, so one is always intact. Old journal segments are removed only
-//! after both slots are written, even during recovery. So the journal can be opened from either
-//! slot alone.
+//! after both slots are written, even during recovery. So neither slot refers to a removed segment,
+//! and the journal can be opened from either slot alone.
 //!
 //! ```text
 //! slot = "RFSUPR01" · `Superblock` as postcard · zeros · crc32c of the 4092 bytes before
@@ -94,9 +94,9 @@ pub fn write<F: DiskFile>(
 /// Like [`write()`], for a file that was just opened. Its slots may differ, or one may be damaged.
 /// After a failed sync, a slot may also be intact only in the page cache.
 ///
-/// First, the slot that `stored` came from is rewritten unchanged, to make it durable. Then both
-/// slots are updated, starting with the other slot. At least one slot is always intact. The call
-/// may be retried after `NoSpace`.
+/// First, the slot that `stored` came from is rewritten unchanged, to make it durable. Then
+/// `superblock` is written to the other slot, and finally to the slot of `stored`. At least one
+/// slot is always intact. The call may be retried after `NoSpace`.
 pub fn write_after_open<F: DiskFile>(
     file: &F,
     stored: &StoredSuperblock,

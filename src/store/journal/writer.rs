@@ -61,7 +61,7 @@ pub enum CommitError {
 pub enum SubmitError {
     #[error("{JOURNAL_QUEUE_BYTES_MAX} bytes are waiting for the disk already")]
     Busy,
-    /// The record exceeds the size of a group or of a segment.
+    /// The record is too large for a group, or for one of the journal's segment files.
     #[error("the record has {len} bytes, more than this journal takes")]
     TooLarge { len: usize },
     /// The journal is closing, or poisoned (a write or sync failed).
@@ -117,7 +117,7 @@ struct Queue<F> {
     /// Whether the preallocation thread is creating the next segment. If so, the writer must not
     /// create it too.
     is_preparing_segment: bool,
-    /// The id and the deadline of each [`Journal::pause`].
+    /// The id and the deadline of each pause that [`Journal::pause`] has started.
     pauses: Vec<(u64, Instant)>,
     is_closed: bool,
 }
@@ -244,8 +244,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Runs `submit`, then wakes the writer once for all records that it queued. Use this when one
-    /// message carries many records, or the writer would sync the first record alone. `submit` must
-    /// not use another journal, and must not wait for any journal.
+    /// message carries many records. Without it, the writer could wake at the first record and sync
+    /// that record alone. `submit` must not use another journal, and must not wait for any journal.
     pub fn batch_submissions<T>(&self, submit: impl FnOnce() -> T) -> T {
         IS_BATCHING.set(true);
         let result = panic::catch_unwind(AssertUnwindSafe(submit));
@@ -297,8 +297,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Makes room for a record of `len` bytes and reports whether that succeeded. Concurrent
-    /// requests all get the result of the largest request. If the journal closes, the receiver gets
-    /// an error.
+    /// requests are handled together: room is made for the largest record only, and all of them get
+    /// that result. If the journal closes, the receiver gets an error.
     #[must_use]
     pub fn reserve(&self, len: usize) -> oneshot::Receiver<bool> {
         let (sender, receiver) = oneshot::channel();

@@ -1,6 +1,6 @@
 //! The index of a log segment (one file of text lines). Each entry summarizes a block of lines, so
-//! that a search can skip the block. The entries are stored in a file beside the segment. Each has
-//! 64 bytes, including its own checksum. The index can always be rebuilt from the lines.
+//! that a search can skip the block. The entries are stored in a file beside the segment. Each
+//! entry has 64 bytes, including its own checksum. The index can always be rebuilt from the lines.
 //!
 //! ```text
 //! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ timestamp_min u64 │ timestamp_max u64

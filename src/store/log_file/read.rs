@@ -188,9 +188,10 @@ impl Reader {
         Ok(page)
     }
 
-    /// Returns the lines with the highest timestamps. If the clock was set back, these are not the
-    /// last lines of the log. Returning only the last lines would hide them from a caller that
-    /// pages backward by [`Page::reached_timestamp`].
+    /// Returns the lines with the highest timestamps, wherever they are in the log. If the clock
+    /// was set back, earlier lines can have higher timestamps than the last lines. A caller that
+    /// pages backward by [`Page::reached_timestamp`] asks next for lower timestamps. It would never
+    /// see those earlier lines if this page held only the last lines.
     pub fn read_newest(&self, query: &PageQuery, filter: &dyn LineFilter) -> io::Result<Page> {
         let mut page = self.read_page(ReadFrom::Before(u64::MAX), query, filter)?;
         let mut end_position = page.next_position;
@@ -235,7 +236,7 @@ impl Reader {
         Ok(page.lines)
     }
 
-    /// The position after the last line, including a torn one.
+    /// The position after the log's last byte, even if the last line is torn (incomplete).
     pub fn end_position(&self) -> io::Result<u64> {
         let Some(last_start) = segment_positions(&self.dir)?.pop() else {
             return Ok(0);
@@ -458,7 +459,8 @@ pub fn indexed_blocks(dir: &Path, segment_start: u64, segment_bytes: u64) -> Vec
 /// The blocks of a segment up to its last complete line. Blocks that are not indexed have only an
 /// offset and a size.
 fn list_blocks(dir: &Path, segment_start: u64, segment_file: &File) -> io::Result<Vec<Block>> {
-    // Read the segment's size before its index, because the writer appends to the segment first.
+    // The writer may be appending: first the lines, then their index entry. Read the segment's size
+    // before its index. Index entries that extend past this size are ignored.
     let segment_size = segment_file.size()?;
     let mut blocks = indexed_blocks(dir, segment_start, segment_size);
 
@@ -487,7 +489,8 @@ pub fn summarized_blocks(
         for (_, line) in split_lines(0, &bytes) {
             summary.add_line(line.len() + 1, parse_line(line).as_ref());
         }
-        // A block of damaged bytes has no final newline, so `summary.bytes` may be one too large.
+        // The loop counts a newline for every line, but a damaged block may lack its final newline.
+        // So use the block's actual size.
         summary.bytes = block.bytes;
         *block = summary;
     }

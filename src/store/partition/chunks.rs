@@ -1,6 +1,7 @@
 //! Garbage-collects chunk files, which hold large objects (chunks) outside the index's LSM tree.
-//! See [`crate::index::chunks`]. Moving a chunk changes the index, so this module keeps the saved
-//! Merkle trees and the checkpoints consistent with each move. All calls block.
+//! See [`crate::index::chunks`]. A collection moves live chunks to other files, which changes their
+//! entries in the index. This module keeps the saved Merkle trees and the index's checkpoints
+//! consistent with each move. Calls block unless noted.
 
 use std::collections::BTreeSet;
 

@@ -19,7 +19,7 @@ use ringfort_proto::watch::feed::{Cursor, Feed};
 
 /// The limit on watched buckets, across all nodes of the cluster.
 const FEEDS_MAX: usize = 256;
-/// The poller id that [`Feeds::drain`] uses. No node has this id.
+/// The node id under which [`Feeds::drain`] polls. No node has this id.
 const LOCAL_POLLER: NodeId = NodeId(u64::MAX);
 
 #[derive(Default)]
@@ -50,8 +50,8 @@ impl Feeds {
         self.remove_unpolled_feeds(&mut feeds);
 
         for record in records {
-            // Skip removal records, because they change no value. They mean that the key has moved
-            // to other nodes, or that its tombstone was purged.
+            // Skip removal records, because they change no value. A removal means that the key has
+            // moved to other nodes, or that its tombstone was purged.
             let Some(JournalRecord::Object { key, .. }) = record::decode(record) else {
                 continue;
             };

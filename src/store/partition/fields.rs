@@ -7,8 +7,9 @@
 //! [0: u64]                         → format version · the build progress of each index
 //! [id of the index: u64][position] → [partition: u8]
 //! ```
-//! The tree is derived from the objects, so it is rebuilt if it is missing, damaged or outdated. An
-//! index is also rebuilt if the scrub (the daily data check) finds a row missing: see `check`.
+//! The tree is derived from the objects, so it is rebuilt if it is missing, damaged or outdated. A
+//! single index is rebuilt if the scrub (the daily data check) finds that one of its rows is
+//! missing: see the module `check`.
 
 mod check;
 pub(crate) mod indexer;
@@ -33,17 +34,17 @@ use crate::index::fjall::FjallIndex;
 use crate::index::table_check::TableCheck;
 use crate::index::{END_OF_KEYS, Index, IndexError};
 
-/// The most rows that one search reads. Rows that it skips, because their partition or key prefix
-/// does not match, count too.
+/// The most rows that one search reads. This includes rows whose partition or key prefix does not
+/// match.
 const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
-/// Writes wait for indexing in the overlay, an in-memory map with a size limit. A value with at
-/// least this many list elements is also charged for its index rows. Other values are charged only
-/// their own size.
+/// Until a write is indexed, it stays in the overlay, an in-memory map with a size limit. Normally
+/// a value counts toward that limit with its own size. A value with at least this many list
+/// elements counts with the cost of its index rows, if that is higher.
 const CHARGED_ELEMENTS_MIN: usize = 64;
-/// The cost of one row against the overlay's limit. At this cost, a full overlay corresponds to
-/// about two million rows, which take seconds to write.
+/// The base cost of one row against the overlay's limit. At this cost, a full overlay corresponds
+/// to about two million rows, which take seconds to write.
 const ROW_CHARGE_BYTES: usize = 32;
 
 /// Maps each index id to its definition, and to the partitions for which the index is fully built.

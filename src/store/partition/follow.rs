@@ -27,8 +27,9 @@ use ringfort_proto::kv::key::IndexKey;
 /// A checkpoint is taken after this many bytes of journal records, or of field index rows. This
 /// keeps replay to about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
-/// When writes pause, a checkpoint is taken only if at least this many bytes were written or freed.
-/// The data is already durable in the journal, and flushing small tables wears the disk.
+/// When writes pause, a checkpoint is normally taken only if at least this many bytes were written
+/// or freed. A smaller checkpoint is not worthwhile: the data is already durable in the journal,
+/// and flushing small tables wears the disk.
 const WORTHWHILE_CHECKPOINT_BYTES: u64 = 1024 * 1024;
 /// The thread frees its memory after it has been idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,8 +39,9 @@ const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
 const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
 /// The longest interval between checkpoints once removals have freed
-/// [`WORTHWHILE_CHECKPOINT_BYTES`]. Removals release disk space only after a flush. Without this
-/// limit, a trickle of writes could delay the flush for days.
+/// [`WORTHWHILE_CHECKPOINT_BYTES`]. Removals release disk space only after a checkpoint has flushed
+/// them. Without this limit, a slow but steady stream of writes could delay the checkpoint for
+/// days, because the thread would never be idle.
 const REMOVAL_FLUSH_DELAY_MAX: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
@@ -224,8 +226,8 @@ impl<I: Index> writer::CommitListener for JournalListener<I> {
     }
 
     fn on_refusal(&mut self, records: &[RecordBytes], last_sequence: Sequence) {
-        // Evict only the refused versions. Older versions of the same key may be durable but not
-        // yet in the index.
+        // Remove only the refused versions from the overlay. Older versions of the same key may be
+        // durable but not yet in the index.
         let previous_sequence = last_sequence - records.len() as u64;
         let has_changes = records.iter().any(|record| {
             record::decode(record).is_some_and(|record| record.key_and_object().is_some())
@@ -259,9 +261,9 @@ enum EvictionReason {
     Refused,
 }
 
-/// Removes the versions of `key` that `is_evicted` selects from the overlay. If they were applied
-/// to the index, the newest one moves to the cache. Both steps happen under one lock, so no reader
-/// sees a stale value.
+/// Removes versions of `key` from the overlay. `is_evicted` selects them by sequence number. If
+/// they were applied to the index, the newest one moves to the cache. Both steps happen under one
+/// lock, so no reader sees a stale value.
 fn evict_from_overlay<I>(
     shared: &Shared<I>,
     key: &IndexKey,
@@ -299,7 +301,8 @@ fn evict_from_overlay<I>(
 /// Keeps only the last change of each key. Also sorts the changes by key, because the index inserts
 /// sorted keys faster.
 pub(super) fn keep_newest_per_key(changes: &mut Vec<(&[u8], Option<RecordBytes>)>) {
-    // The sort is stable, so the newest change of a key comes first and stays.
+    // After the reversal and the stable sort, each key's newest change comes first. `dedup_by_key`
+    // keeps the first.
     changes.reverse();
     changes.sort_by_key(|(key, _)| *key);
     changes.dedup_by_key(|(key, _)| *key);
@@ -319,8 +322,9 @@ pub(super) struct IndexWriter<I> {
     /// Whether changes were applied since memory was last freed.
     pub(super) has_memory_to_free: bool,
     pub(super) last_checkpoint_at: Instant,
-    /// True until the first checkpoint. The first pause in the writes always triggers one, so that
-    /// it covers the records replayed at startup.
+    /// True until the first checkpoint. While it is true, a pause in the writes triggers a
+    /// checkpoint however little was written. The next startup then need not replay the same
+    /// records as this one did.
     pub(super) needs_first_checkpoint: bool,
 }
 
@@ -482,8 +486,8 @@ impl<I: Index> IndexWriter<I> {
         }
         keep_newest_per_key(&mut changes);
 
-        // Reset the watchdog's timer whenever some rows have been written. Writing the field index
-        // rows of a whole batch can exceed the watchdog's timeout.
+        // Reset the watchdog's timer (`busy_since`) whenever some field index rows have been
+        // written. Writing the rows of a whole batch can exceed the watchdog's timeout.
         let on_progress = || self.progress.lock().busy_since = Some(time::mono());
         self.field_indexer.apply_changes(
             &self.shared.index,

@@ -2,8 +2,8 @@
 //!
 //! Each partition has a purge floor: a counter that rises whenever tombstones are purged
 //! (permanently removed). The parameter `purge_floor` is the sender's floor at the time when it
-//! read its copy. A copy with a lower floor than ours is refused, because it may have been deleted
-//! since. See `proto::cluster::purge`.
+//! read its copy. A copy with a lower floor than ours is refused. Its values may have been deleted
+//! since, and the tombstones that would override them may be gone. See `proto::cluster::purge`.
 
 use crate::disk::Disk;
 use crate::index::Index;
@@ -41,8 +41,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Replaces the local copy with `object`, or removes it if `object` is `None`. An absent key
-    /// stays absent. This is for a local copy that may hold deleted values whose tombstones were
-    /// already purged.
+    /// stays absent. Use this if the local copy may hold values that were deleted elsewhere. Once
+    /// their tombstones are purged, a merge would keep those values.
     pub fn replace(
         &self,
         key: &IndexKey,
@@ -78,7 +78,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         let origin = Origin::Remote(purge_floor);
         let skips_lookup = is_immutable_log_entry(key, object);
         let (mut partition, local_object) = if skips_lookup {
-            // All copies of such a change log entry are equal, so the index lookup can be skipped.
+            // All copies of an immutable change log entry are equal, so there is no need to read
+            // the local copy and merge with it.
             self.check_writable()?;
             (self.shared.lock(key.partition()), None)
         } else {
@@ -112,9 +113,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         })
     }
 
-    /// While disk space is short, refuses objects at least as large as a file chunk. Small objects
-    /// may use the reserved disk space. But one file upload could exhaust the reserve, and then
-    /// even deletes would fail.
+    /// While free disk space is below the node's reserve, refuses last-writer-wins objects that are
+    /// at least as large as a chunk of an uploaded file. One upload could exhaust the reserve, and
+    /// then even deletes would fail. Smaller objects may use the reserve.
     pub(super) fn check_space(&self, object: &Object, bucket_kind: Kind) -> Result<(), StoreError> {
         if self.is_short_of_space()
             && bucket_kind == Kind::Lww
@@ -126,8 +127,9 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-/// Whether `object` is a change log entry that was stored together with the write it describes.
-/// Such an entry is recognized by its dot (write id), which equals its entry number.
+/// Whether `object` is an immutable entry of the change log (the changes that await delivery to
+/// external systems). An entry is immutable if it was stored together with the write that it
+/// describes. Its dot (write id) then equals the entry number in its key.
 fn is_immutable_log_entry(key: &IndexKey, object: &Object) -> bool {
     if !entry::is_log_bucket(key.bucket()) {
         return false;

@@ -27,8 +27,8 @@ use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::rng;
 use ringfort_proto::kv::causal::Actor;
 
-/// The size of each journal segment file after the first: about a second of writing at full speed.
-/// Each segment is filled with zeros in the background.
+/// The size of each journal segment file except the first. At full speed, a segment fills in about
+/// a second. Each segment is filled with zeros in the background.
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The directory of the secondary indexes on JSON fields (field indexes), relative to the index
@@ -233,8 +233,8 @@ fn open_with_parts<D: Disk, I: Index>(
 
     let incarnation = Incarnation(rng::nonzero_u64().map_err(io_error("asking for randomness"))?);
 
-    // Every new version carries the incarnation id, so that id must be durable first. If the disk
-    // is full, block local writes and keep serving reads.
+    // Every object version that this node creates carries the incarnation id, so that id must be
+    // durable first. If the disk is full, block local writes and keep serving reads.
     match write_incarnation(&mut log, incarnation) {
         Err(JournalError::NoSpace { .. }) => shared.is_actor_blocked.store(true, Ordering::Release),
         result => result?,

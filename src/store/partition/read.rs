@@ -95,7 +95,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         has_fingerprint(self.read_newest(key)) && has_fingerprint(self.read(key))
     }
 
-    /// [`Self::read_newest`] under the partition's lock.
+    /// Like [`Self::read_newest`], for a caller that already holds the partition's lock.
     pub(super) fn read_newest_locked(
         &self,
         partition: &Partition,
@@ -119,8 +119,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Runs `read`, and fails if the key lies in a gap that makes the result unreliable. A gap is
-    /// recorded before its keys vanish, and closed after they are restored. So a check both before
-    /// and after the read is needed to detect it.
+    /// recorded before its keys vanish, and closed after they are restored. Either event can happen
+    /// during the read, so the gaps are checked both before and after it.
     fn read_unless_lost<T>(
         &self,
         key: &IndexKey,
@@ -171,7 +171,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         if encoded.is_some() {
             let mut partition = self.shared.lock(key.partition());
-            // If the index changed during the read, the value may be stale.
+            // Do not cache the value if the index changed during the read, because it may be stale.
             if partition.index_change_count == change_count_before {
                 partition.cache.put(key, encoded.clone());
             }

@@ -20,11 +20,11 @@ const TOTAL_CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// The capacity of a partition's cache during a purge, which removes tombstones page by page. It is
 /// enough for one page of small objects.
 const ENLARGED_CACHE_BYTES: u64 = 512 * 1024;
-/// A purge of fewer objects does not enlarge the cache, because an enlarged cache is later emptied,
-/// which would cost more than it saves.
+/// A purge enlarges the cache only if it has at least this many objects. An enlarged cache is
+/// emptied later, and for a small purge that would cost more than the enlargement saves.
 const ENLARGEMENT_OBJECTS_MIN: usize = 16;
-/// How many partitions may have an enlarged cache at once. Several purges may run concurrently, at
-/// most one led by each cluster member.
+/// How many partitions may have an enlarged cache at once. Several purges may run concurrently,
+/// because each cluster member can lead one purge at a time.
 const ENLARGED_PARTITIONS_MAX: usize = 8;
 
 /// The memory that the cache and the allocator need for an entry, in addition to its key and
@@ -73,8 +73,8 @@ impl ObjectCache {
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// Enlarges a partition's cache, so that a purge reads each object from the index only once. A
-    /// second read would mark the object's block as hot in the index's block cache. That cache
-    /// would then evict Bloom filter blocks to retain it.
+    /// second read would mark the object's block as hot in the index's block cache. The block cache
+    /// would then keep that block, and evict Bloom filter blocks instead.
     pub fn enlarge_cache_for_purge(&self, partition: PartitionId, object_count: usize) {
         if object_count < ENLARGEMENT_OBJECTS_MIN {
             return;

@@ -71,8 +71,9 @@ pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
 }
 
 /// The two records that begin an incarnation (a new writer id of this node): the incarnation record
-/// and a barrier. Releases before 0.5.0 omit the barrier, and do not update the partitions' Merkle
-/// trees. If the barrier is missing, the replay therefore treats the saved trees as outdated.
+/// and a barrier. The barrier distinguishes this release from those before 0.5.0, which omit it.
+/// Those releases do not update the partitions' saved Merkle trees. So if the barrier is missing,
+/// the replay treats the saved trees as outdated.
 pub fn encode_incarnation_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
     [encode_incarnation(incarnation), encode_barrier()]
 }

@@ -29,8 +29,8 @@ pub(super) struct Replay<'a, D, I> {
     disk: &'a Arc<D>,
     /// Whether gaps (key ranges that the index may have lost) still need verification. Verification
     /// narrows the gaps by comparing the index with its saved summaries (each partition's Merkle
-    /// trees). It must wait until the replay reaches the position at which the summaries were
-    /// saved.
+    /// trees). Verification must wait until the replay reaches the position at which the summaries
+    /// were saved.
     must_verify_gaps: bool,
     /// A description of each repair that the replay has found necessary.
     repairs: Vec<String>,
@@ -105,7 +105,7 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
     }
 
     /// Replays the groups from `first_group` up to the checkpoint. If the journal no longer has
-    /// them all, the whole index becomes a gap.
+    /// them all, the whole index is recorded as a gap (a key range that may be lost).
     fn replay_journal_tail(
         &mut self,
         journal_tail: &JournalTail,
@@ -215,8 +215,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
 }
 
 /// Whether the index may lack groups before the checkpoint. `next_group` is the first group that
-/// the index has not applied. A difference of one is normal, because a checkpoint may skip one
-/// empty group.
+/// the index has not applied. The index may be one group behind without lacking data: the journal
+/// moves its checkpoint past a final empty group, which the index never receives.
 pub(crate) fn is_behind_checkpoint(next_group: u64, checkpoint_group: u64) -> bool {
     next_group + 1 < checkpoint_group
 }

@@ -33,8 +33,8 @@ pub struct Refill {
     /// per-partition counter that rises with each purge of tombstones. If the local floor is
     /// higher, the copies are rejected: they may hold a deleted value whose tombstone is gone.
     pub purge_floor: u64,
-    /// Whether those replicas together hold every acknowledged write. If so, the local value is
-    /// dropped, because it may have been deleted since.
+    /// Whether those replicas together hold every acknowledged write. If so, a local value that may
+    /// be outdated is replaced instead of merged, because a lost write may have deleted it.
     pub has_all_acked_writes: bool,
 }
 
@@ -108,7 +108,8 @@ impl JournalTail {
 
 impl<I: Index> Shared<I> {
     /// Restores the keys of the unverified gaps from the journal, if the journal still has them. A
-    /// gap is unverified until the scrub (the background integrity check) has narrowed it.
+    /// gap is unverified until the scrub (the background integrity check) has narrowed it down to
+    /// the keys that may really be missing.
     pub(super) fn fill_gaps_from(
         &self,
         tail: &JournalTail,
@@ -158,8 +159,8 @@ impl<I: Index> Shared<I> {
         self.gaps.add_damaged_objects(&lost_keys)?;
 
         // The partition's summary (its Merkle trees) still includes the lost objects, so it must be
-        // rebuilt. But keep it while the partition has unverified gaps. The scrub narrows those
-        // gaps by comparing the summary with the stored objects.
+        // rebuilt. But keep the summary while the partition has unverified gaps, because the scrub
+        // narrows those gaps by comparing the summary with the stored objects.
         for partition in lost_keys
             .iter()
             .map(|key| IndexKey::from_validated(key).partition())
@@ -250,9 +251,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         .map(Some)
     }
 
-    /// Closes the given gaps, except in the buckets that are paired with each gap. All refills must
-    /// already be durable, and the node must have [switched](Self::renew_actor) to a new actor
-    /// (writer id).
+    /// Closes the given gaps. Each gap comes with a list of buckets in which it stays open. All
+    /// refills must already be durable, and the node must have [switched](Self::renew_actor) to a
+    /// new actor (writer id).
     pub fn close_gaps(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
         let gaps_before = self.shared.gaps.all();
         self.shared.gaps.close(gaps_to_close)?;
@@ -325,7 +326,7 @@ impl DiskStore {
         index.finish_salvage(&prepared_salvage)?;
 
         // Clear the caches. A lost key that is still cached would appear intact and would not be
-        // refilled. It would then vanish on eviction.
+        // refilled. The key would then vanish once the cache evicts it.
         for partition in PartitionId::all() {
             self.shared.clear_cache(partition);
         }

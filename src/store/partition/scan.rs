@@ -59,7 +59,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             ));
         }
 
-        // Copy the list of gaps (lost key ranges) into the snapshot. Its tables will still lack
+        // Copy the list of gaps (lost key ranges) into the snapshot. The snapshot will still lack
         // those keys after the live index is repaired.
         let mut gaps = self.shared.gaps.all();
         let snapshot_scan = self.shared.index.snapshot_with(overlay_objects);
@@ -166,8 +166,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Fails if the range overlaps a gap (a range of keys that may be lost). A gap is recorded
-    /// before its keys vanish, and closed after they are restored. So a scan calls this both before
-    /// and after it reads.
+    /// before its keys vanish, and closed after they are restored. Either event can happen during a
+    /// scan, so a scan calls this both before and after it reads.
     fn check_no_gap(
         &self,
         partition: PartitionId,
@@ -221,8 +221,8 @@ fn scan_decoded(
 ) -> Result<(), StoreError> {
     let mut corruption_error = None;
     scan(&mut |key, bytes| {
-        // The object's checksum covers its key, so the key needs no check here. Only the scrub (the
-        // background integrity check) also checks that each key hashes to its partition.
+        // The object's checksum covers its key, so the key needs no check here. Whether the key
+        // hashes to its partition is checked only by the scrub (the background integrity check).
         let key = IndexKey::from_validated(key);
         match Object::decode(&key, bytes) {
             Ok(object) => visit(&key, object),

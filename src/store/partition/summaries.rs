@@ -7,8 +7,8 @@
 //! The summaries are saved before each memtable is sealed for a flush, together with their position
 //! in the journal (write-ahead log). So the index's tables are never newer than the saved
 //! summaries. After a restart, replaying the journal up to that position restores exactly the index
-//! that the summaries describe. Only later journal groups (batches of records) update the
-//! summaries.
+//! that the summaries describe. The replay updates the summaries only for journal groups (batches
+//! of records) after that position.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -78,7 +78,7 @@ struct SummaryWriter {
     next_group: u64,
     /// The journal position of the index itself. During a replay it may be behind the summaries.
     index_position: IndexPosition,
-    /// The scrub's progress in the partition that it is reading.
+    /// The scrub's progress in its current partition.
     scrub_scan: Option<PartitionScan>,
 }
 
@@ -218,8 +218,8 @@ impl Summaries {
         }
     }
 
-    /// Runs `relocate` under the writer's lock. `relocate` must move objects on disk without
-    /// altering them, and return the number of bytes that it has freed.
+    /// Runs `relocate` while all other writes to the index are blocked. `relocate` must move
+    /// objects on disk without altering them, and return the number of bytes that it has freed.
     pub(super) fn relocate_objects(
         &self,
         index: &impl Index,
@@ -333,7 +333,8 @@ impl Summaries {
     }
 
     /// Saves the summaries and seals the memtable, which starts flushing all changes so far.
-    /// `fields_manifest_version` is stored in the [`IndexPosition`].
+    /// `fields_manifest_version` identifies the current state of the secondary indexes' tree, and
+    /// is stored in the [`IndexPosition`].
     pub(super) fn start_checkpoint(
         &self,
         index: &impl Index,
@@ -349,8 +350,9 @@ impl Summaries {
         writer: &mut SummaryWriter,
         index: &impl Index,
     ) -> Result<(), IndexError> {
-        // Record the position only if the index has other changes to flush. Recording it always
-        // would make an idle node write a table at each checkpoint, which fails on a full disk.
+        // Record the position only if the index has other changes to flush. Recording it is itself
+        // a write. Doing so every time would make an idle node write a table at each checkpoint,
+        // which fails on a full disk.
         if index.has_unsealed_changes() {
             index.record_position(writer.index_position);
         }
@@ -408,8 +410,9 @@ impl Summaries {
         self.published.write().summaries.clear();
         self.file.remove()?;
 
-        // The summaries file is gone, so nothing refers to the old due index any more. If the
-        // removal fails, it is retried when the next row is written, or at the next startup.
+        // The summaries file is gone, so nothing refers to the old due index any more. If the due
+        // index cannot be removed now, the removal is retried when its next row is written, or at
+        // the next startup.
         if let Err(error) = self.due_index.remove() {
             tracing::warn!(%error, "the outdated due index cannot be removed yet");
         }
@@ -466,9 +469,9 @@ impl RepairGuard<'_> {
     }
 }
 
-/// The first journal group that the summaries saved in `dir` do not include. Returns `None` if they
-/// are outdated or missing. They are current if they were saved at `last_change`, the sequence
-/// number of the index's newest change.
+/// The first journal group that the summaries saved in `dir` do not include. Returns `None` if the
+/// summaries are missing or outdated. `last_change` is the sequence number of the index's newest
+/// change. The summaries are current only if they were saved with that same number.
 pub(crate) fn saved_position_if_current(
     dir: &Path,
     last_change: Option<u64>,
@@ -486,7 +489,8 @@ pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
 
 impl SummaryWriter {
     /// Whether `group` follows the last group that the summaries include. One group may be missing
-    /// in between, because a checkpoint of the journal may skip one empty group.
+    /// in between. The journal moves its checkpoint past a final empty group, so that group is
+    /// never replayed.
     fn is_next_group(&self, group: u64) -> bool {
         (self.next_group..=self.next_group + 1).contains(&group)
     }

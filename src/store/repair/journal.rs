@@ -2,8 +2,9 @@
 //!
 //! The journal consists of numbered groups (batches of records), which are applied to the index
 //! (the LSM tree that stores the objects). The new journal begins at the first group that the index
-//! lacks. Earlier groups are omitted: replaying them without the lost groups could overwrite newer
-//! objects with older ones.
+//! lacks. Earlier groups are omitted, because the index already has them. Replaying them would also
+//! be unsafe: if the group with a key's newest version is lost, an older version would overwrite
+//! it.
 //!
 //! ```text
 //! journal.rebuild   the unfinished new journal; removed if the repair is repeated
@@ -84,8 +85,8 @@ impl JournalRepair {
         .map(Some)
     }
 
-    /// Rewrites an intact journal without the groups that the index has applied. A later recovery
-    /// from damage then cannot restore the records of those groups. Returns the path to which the
+    /// Rewrites an intact journal without the groups that the index has applied. This prevents a
+    /// later repair from bringing back the records of those groups. Returns the path to which the
     /// old journal was moved.
     pub fn drop_applied_groups(
         journal_dir: &Path,
@@ -109,8 +110,8 @@ impl JournalRepair {
     ) -> Result<Self, OpenError> {
         let salvage = salvage::read(disk)?;
         let first_group = match (index_next_group, checkpoint_group) {
-            // The journal's checkpoint (where a replay starts) may skip one empty group. An index
-            // that is one group behind the checkpoint therefore lacks nothing.
+            // The journal moves its checkpoint (where a replay starts) past a final empty group. An
+            // index that is one group behind the checkpoint therefore lacks nothing.
             (Some(index_next_group), Some(checkpoint_group))
                 if index_next_group + 1 == checkpoint_group =>
             {
@@ -206,8 +207,9 @@ impl JournalRepair {
         }
     }
 
-    /// Adds a record from a damaged group if it holds an intact object. Other kinds of record
-    /// cannot be verified. An object has its own checksum, which also covers its key.
+    /// Adds a record from a damaged group if it holds an intact object. An object has its own
+    /// checksum, which also covers its key. Other kinds of record cannot be verified, and are
+    /// skipped.
     fn add_record_if_intact(&mut self, record_bytes: Vec<u8>) {
         let Some(JournalRecord::Object { key, object }) = record::decode(&record_bytes) else {
             return;
@@ -301,9 +303,9 @@ impl JournalEnd {
             .map_or(0, |superblock| superblock.durable_group);
         let next_group = last_seen_group.max(last_durable_group) + 1;
 
-        // The superblock (the journal's header file) records a clean shutdown, after which no later
-        // groups can exist. But ignore a superblock that is behind the index: it is an outdated
-        // copy.
+        // If the superblock (the journal's header file) records a clean shutdown, no group follows
+        // its last durable group. But do not trust a superblock that is behind the index, because
+        // it is an outdated copy.
         let was_closed_cleanly = salvage
             .superblock
             .is_some_and(|superblock| superblock.is_closed_cleanly)
@@ -320,7 +322,8 @@ impl JournalEnd {
 }
 
 /// The first group of the last run of consecutive intact groups. If the index's position is
-/// unknown, only that run is safe to replay.
+/// unknown, only that run is safe to replay. An earlier run could overwrite newer objects that the
+/// index received from a lost group.
 fn start_of_last_run(salvage: &Salvage) -> u64 {
     let mut group_numbers = salvage.groups.keys().rev();
     group_numbers

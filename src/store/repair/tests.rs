@@ -508,8 +508,8 @@ fn a_flipped_bit_loses_only_its_block_and_exposes_no_older_value() {
         let corrupt_keys = data_dir.with_store(|data_dir, store| {
             salvage_damaged_tables(store);
 
-            // Skip new keys that share a Merkle leaf with a lost key: the store treats them as lost
-            // too.
+            // Skip new keys that share a Merkle leaf with a lost key. The store narrows a loss only
+            // down to a leaf, so it treats those keys as lost too.
             let writable_keys: Vec<_> = (1000..1020)
                 .filter(|key_number| !store.is_lost(&key(*key_number)))
                 .collect();

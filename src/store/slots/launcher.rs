@@ -1,12 +1,13 @@
 //! Records which release runs as the launcher, the first process of a node. Initially the launcher
-//! is the manually installed program. After an upgrade, the new release takes over.
+//! is the manually installed program. After an upgrade, the new release's program replaces it as
+//! the launcher (a takeover).
 //!
 //! A release is settled once it can no longer be rolled back. The worker process, which serves
 //! requests, then writes `slots/settled`. If the launcher is older than that release, it writes
 //! `slots/launcher.json` and executes the program in the release's slot (directory).
 //!
-//! The installed program may be very old and reads both files, so their formats may only gain
-//! fields.
+//! The installed program reads both files, and it may be very old. Fields may therefore be added to
+//! their formats, but never changed or removed.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -25,9 +26,9 @@ pub struct Takeover {
     /// The path of the installed program, which the service manager starts.
     #[serde(rename = "installed")]
     pub installed_program: PathBuf,
-    /// The inode number and ctime (seconds, nanoseconds) of the slot's program. Copying the file
-    /// changes them. This prevents a CLI command from running a program in a data directory that
-    /// was copied from elsewhere.
+    /// The inode number and ctime (seconds, nanoseconds) of the slot's program. A copy of the file
+    /// has different values. A CLI command compares them, so that it never runs a program from a
+    /// data directory that was copied from elsewhere.
     #[serde(rename = "file")]
     program_file_id: (u64, i64, i64),
 }

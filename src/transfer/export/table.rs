@@ -70,8 +70,8 @@ impl CsvStyle {
 }
 
 /// Whether a spreadsheet could convert this text to a number, a date, a formula or a boolean. Date
-/// formats depend on the locale, so only two kinds of text count as safe: short integers, and words
-/// without digits.
+/// formats depend on the locale, so only two kinds of text count as safe: short integers, and text
+/// that starts with a letter and has no digits.
 fn spreadsheet_would_convert(text: &str) -> bool {
     let is_safe_integer = text.len() <= SIGNIFICANT_DIGITS_MAX
         && text.bytes().all(|byte| byte.is_ascii_digit())

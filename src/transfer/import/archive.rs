@@ -192,13 +192,13 @@ impl<'f> Archive<'f> {
     fn workbook_file_names(&mut self) -> io::Result<BTreeSet<String>> {
         let mut file_names =
             self.check_parts(PartRole::PackageLinks, &[".rels".to_owned()].into())?;
-        // calamine falls back to this name if the link to the workbook part ends with a slash.
+        // calamine falls back to `workbook.xml` if the link to the workbook part ends with a slash.
         file_names.insert("workbook.xml".to_owned());
         Ok(file_names)
     }
 
-    /// Checks the parts with these file names, in any directory. Returns the file names of their
-    /// link targets.
+    /// Checks the parts with these file names, in any directory. For relationships files, returns
+    /// the file names of the workbook or sheet parts that they link to.
     fn check_parts(
         &mut self,
         role: PartRole,

@@ -95,8 +95,8 @@ fn non_empty_values(fields: &Fields) -> impl Iterator<Item = &str> {
         .filter(|field| !field.is_empty())
 }
 
-/// Whether a row begins with a label such as "Total", and none of its other values consists only of
-/// letters.
+/// Whether a row may be a total: its first value is a label such as "Total", and none of its other
+/// values is a word (letters only).
 fn may_be_total(fields: &Fields) -> bool {
     let mut non_empty_values = non_empty_values(fields);
     let label = non_empty_values
@@ -145,9 +145,9 @@ impl FirstColumnPattern {
         self.some_have_spaces |= field.contains(' ');
     }
 
-    /// Whether `field` breaks the pattern of the earlier fields. Either it is the first without a
-    /// digit, or it is the first with a space. An uppercase identifier such as `EDDF` never breaks
-    /// the pattern.
+    /// Whether `field` breaks the pattern of the earlier fields. It does if it has no digit
+    /// although all earlier fields had one, or has a space although no earlier field had one. An
+    /// uppercase identifier such as `EDDF` never breaks the pattern.
     fn is_unusual(&self, field: &str) -> bool {
         let is_uppercase_id =
             field.bytes().all(|byte| byte.is_ascii_uppercase()) && !has_total_label(field);
@@ -355,16 +355,16 @@ impl<R: BufRead> TableBody<R> {
     }
 
     /// Like [`Self::begins_footer`], for a single-column table, in which every row has one value.
-    /// Here, a footer is a run of sentences at the end of the file. It must follow an empty line or
-    /// a column of single words.
+    /// Here, a footer is a run of sentences at the end of the file. The footer must follow an empty
+    /// line, or the values above it must be single words.
     fn begins_single_column_footer(&mut self, row: RowInfo) -> io::Result<bool> {
         let is_sentence = |fields: &Fields| non_empty_values(fields).any(|text| text.contains(' '));
         let pattern = &self.first_column_pattern;
         let word_count = non_empty_values(&self.current_fields)
             .flat_map(str::split_whitespace)
             .count();
-        // A two-word value is unusual only if all earlier values had digits. In a column of words,
-        // it is often a name such as `New York`.
+        // A two-word value is unusual only if all earlier values had digits. Among values without
+        // digits, it is often a name such as `New York`.
         let is_unusual = pattern.is_established()
             && !pattern.some_have_spaces
             && (word_count > 2 || !pattern.some_lack_digits);
@@ -387,8 +387,8 @@ impl<R: BufRead> TableBody<R> {
     }
 
     /// Whether the current row begins a footer. The row must be a sentence or follow an empty line.
-    /// In addition, every row from here to the end must have fewer values than each data row so
-    /// far.
+    /// In addition, this row and all later rows must have fewer values than the sparsest data row
+    /// so far.
     fn begins_footer(&mut self, row: RowInfo, column_count: usize) -> io::Result<bool> {
         let value_count = non_empty_values(&self.current_fields).count();
         let min_value_count = self.min_value_count;

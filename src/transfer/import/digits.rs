@@ -41,9 +41,9 @@ pub fn format_as_code(number: &str, format: &str) -> Option<String> {
         return None;
     }
 
-    // Keep the literals if one lies between placeholders, or if an alphanumeric prefix precedes
-    // several placeholders (`ART-00012`). In all other cases they are a unit or a currency, and are
-    // dropped.
+    // Keep the format's literal characters if one lies between placeholders (`02035-1234`), or if
+    // an alphanumeric prefix precedes several placeholders (`ART-00012`). In all other cases the
+    // literals are a unit or a currency, and are dropped.
     let has_text_prefix = tokens
         .iter()
         .take(first_placeholder)

@@ -26,8 +26,8 @@ const SAMPLE_ROWS_MAX: usize = 40;
 const CHANGED_ROWS_MIN: usize = 3;
 /// Larger values are not sampled, because they are unlikely to be table rows.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-/// The maximum number of stored rows that [`find_lost_column`] scans. In the remaining rows, only
-/// the sample can detect a lost column.
+/// The maximum number of stored rows that [`find_lost_column`] scans. A column that exists only in
+/// later rows is detected as lost only if `Sample` includes those rows.
 const SCANNED_ROWS_MAX: usize = 2000;
 const CHANGES_LISTED_MAX: usize = 5;
 const DISPLAY_NAME_BYTES_MAX: usize = 40;
@@ -97,9 +97,9 @@ impl Sample {
 }
 
 /// Scans the stored rows for a column that the import would remove, because `file_columns` lacks
-/// it. Only the rows whose key satisfies `is_replaced` can lose a column. Unlike
-/// [`Sample::compare`], this also works for a file with few rows, or with mostly new keys. If the
-/// file's first column is the key, the scan also detects a change of the key column.
+/// it. `is_replaced` tells whether the import overwrites a key; only those rows can lose a column.
+/// Unlike [`Sample::compare`], this also works for a file with few rows, or with mostly new keys.
+/// If the file's first column is the key, the scan also detects a change of the key column.
 pub(super) async fn find_lost_column(
     kv: &Keys,
     bucket: &Bucket,
@@ -123,8 +123,9 @@ pub(super) async fn find_lost_column(
     let mut lost_column = None;
     let mut visited_count = 0;
     let mut compared_count = 0;
-    // Check in the stored rows whether the key column has changed. The bucket's column list may be
+    // The bucket's column list alone cannot prove that the key column has changed. The list may be
     // outdated, because an admin may have approved an earlier import with a different key column.
+    // So check whether the stored rows are keyed by the file's first column.
     let mut has_same_key_column = false;
     let mut overwrites_unrelated_row = false;
     let visit = |key: &[u8], object: &Object| {
@@ -210,8 +211,8 @@ fn kind_of(cell: &Value) -> &'static str {
 }
 
 /// Describes how the columns of `new_rows` differ from those of `old_rows`. `imported_columns` are
-/// the columns of earlier imports. A removed field is named only if it is one of them. Any other
-/// field name may be private data that a device wrote.
+/// the columns of earlier imports. The description names a removed field only if it is in
+/// `imported_columns`. Any other field name may be private data that a device wrote.
 fn describe_differences(
     old_rows: &[Row],
     new_rows: &[Row],

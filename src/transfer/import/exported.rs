@@ -76,8 +76,8 @@ fn keep_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawV
 pub enum JsonWhitespace {
     /// Write the value as JSON on one line, for the programs that read an export.
     Flattened,
-    /// Write the value in base64, which preserves its exact bytes. A device may verify the
-    /// signature or hash of a restored value.
+    /// Write the value in base64, which preserves its exact bytes. Backups need this, because a
+    /// client may verify the signature or hash of a restored value.
     Exact,
 }
 
@@ -159,8 +159,8 @@ fn single_line_json(sibling: &Sibling, content_type: &str, body: &[u8]) -> Optio
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
-/// Refuses a file whose first JSON object has no key, and so is not a Ringfort export. The error
-/// lists the fields that the user could pass to `--key`.
+/// Refuses a file whose first JSON object has neither a `key` nor a `key_b64` field, and so is not
+/// a Ringfort export. The error lists the fields that the user could pass to `--key`.
 pub fn check_first_line(text: &[u8]) -> io::Result<()> {
     match parse_fields(text) {
         Ok(fields) if !fields.contains_key("key") && !fields.contains_key("key_b64") => {

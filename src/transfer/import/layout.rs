@@ -1,8 +1,9 @@
 //! Finds where the table in a CSV file begins, from a sample of the file's first lines. The table
 //! may be below title lines or to the right of empty columns. Its first column may have no name.
 //!
-//! The first row is the header if its width matches the rows below it. Any other layout is accepted
-//! only if the sample is unambiguous, because a wrong guess silently stores wrong data.
+//! The first row is the header if its width (its number of fields) matches the rows below it. Any
+//! other layout is accepted only if the sample is unambiguous, because a wrong guess silently
+//! stores wrong data.
 
 mod headless;
 mod subheads;
@@ -102,9 +103,9 @@ impl SampleRow {
                 .any(|field| field.starts_with(' '))
     }
 
-    /// Whether the row could be a header. It must have two or more names, all distinct, and no
-    /// missing value. Numbers are allowed only if they are consecutive, such as years. Leading
-    /// columns may be unnamed.
+    /// Whether the row could be a header. It must have two or more names, all distinct, and none of
+    /// them in `MISSING_VALUE_MARKERS`. Numbers are allowed only if they are consecutive, such as
+    /// years. Leading columns may be unnamed.
     fn could_be_header(&self) -> bool {
         let mut names = (0..self.width())
             .map(|index| self.field(index))
@@ -116,7 +117,7 @@ impl SampleRow {
         }) && seen_names.len() > 1
     }
 
-    /// Whether a column has a name in this row, and only numbers in the rows below.
+    /// Whether any column has a name in this row, and only numbers in the rows below.
     fn has_numeric_column(&self, rows_below: &[SampleRow]) -> bool {
         let width = self.width();
         (0..width)
@@ -665,7 +666,8 @@ fn header_certainty(
 }
 
 /// Whether the first column certainly holds row labels, for which the header has no name. Each of
-/// `rows` has one field more than the header, which could also be caused by an unquoted separator.
+/// `rows` has one field more than the header. That alone is no proof, because an unquoted separator
+/// in a value also adds a field.
 fn has_row_labels(header_row: &SampleRow, rows: &[SampleRow], separator: u8) -> bool {
     let numbers: Option<Vec<u64>> = rows.iter().map(|row| row.field(0).parse().ok()).collect();
     let is_ascending = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));

@@ -27,7 +27,7 @@ const IMPORT_COLUMNS_MAX: usize = 1024;
 /// which every node holds in memory.
 const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
 
-/// A file is refused if it has more than this many rows for each valid row.
+/// A file is refused unless at least one in this many rows is valid.
 const ROWS_PER_VALID_ROW_MAX: u64 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,8 +96,8 @@ pub struct ImportEntry {
     pub values: Vec<Action>,
 }
 
-/// Why a row is not stored: the position in the row, and the reason. The position starts at 1, and
-/// is a field for CSV and a character for JSON.
+/// Why a row is not stored: the position in the row, and the reason. The position is a field number
+/// for CSV, and a character number for JSON. Both start at 1.
 pub type RowRejection = (u64, String);
 
 #[derive(Debug)]
@@ -110,7 +110,7 @@ pub struct ImportRow {
 /// Reads a file row by row.
 pub struct Rows<R> {
     source: RowSource<R>,
-    /// The time at which the expiry of exported values is evaluated.
+    /// The current time, for deciding which values of an export have expired.
     now_ms: u64,
     /// If the file is a Ringfort export, the definition of the exported bucket.
     source_bucket: Option<exported::SourceBucket>,
@@ -146,9 +146,10 @@ struct Header {
     notes: Vec<String>,
     /// The number of empty columns to the left of the table.
     left_margin_width: usize,
-    /// The number of fields in the header row, including empty ones. A row may have values in
-    /// unnamed columns only if it has exactly this many fields. `None` disables this check for a
-    /// workbook's sheet, where no stray separator can shift a value into another column.
+    /// The number of fields in the header row, including empty ones. A row with values in unnamed
+    /// columns must have exactly this many fields, or a stray separator may have shifted its
+    /// values. `None` disables this check. A workbook's sheet does not need it, because cells have
+    /// no separators.
     field_count: Option<usize>,
     /// Whether the file has a byte order mark, which suggests that it was written for a
     /// spreadsheet. A formula such as `="007"` is then read as the text `007`.
@@ -329,8 +330,8 @@ fn check_value_sizes(entry: ImportEntry) -> Result<ImportEntry, RowRejection> {
     }
 }
 
-/// Checks whether the file has too few valid rows. If so, returns the end of the error message,
-/// which follows the error of the first invalid row.
+/// Checks whether the file has too few valid rows. If so, returns text for the caller to append to
+/// the error message of the first invalid row.
 pub(super) fn too_few_valid_message(
     row_count: u64,
     rejected_count: u64,
@@ -487,8 +488,8 @@ fn column_names(header: &Fields, layout: &Layout, has_bom: bool) -> Vec<String> 
     columns
 }
 
-/// Opens a table that has no header row, and begins at `line`. `column_list` holds the column
-/// names, separated by commas.
+/// Opens a table that has no header row. `line` is the line number of its first row. `column_list`
+/// holds the column names, separated by commas.
 fn open_table_without_header<R: Read>(
     mut text: TextReader<R>,
     column_list: &str,
@@ -592,8 +593,9 @@ fn table_entry(
         return Err(width_error(fields.len()));
     }
 
-    // Store a few values to the right of the last named column, such as a remark. But reject the
-    // row if it has more fields than the header row, because it may contain an unquoted separator.
+    // A row may have a few values, such as a remark, to the right of the last named column. Store
+    // them as `column_N`. But reject such a row if its field count differs from the header row's,
+    // because one of its values may contain an unquoted separator.
     let unnamed_columns: Vec<_> = (width..fields.len())
         .filter(has_text)
         .map(|index| (index, format!("column_{}", index - left_margin_width + 1)))

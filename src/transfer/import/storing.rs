@@ -32,8 +32,8 @@ const LISTED_ERRORS_MAX: usize = 100;
 const SIBLING_OVERHEAD_BYTES: usize = 160;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// After a write is refused as busy, the longest wait for the storage engine's index to catch up
-/// with its journal (write-ahead log). The write is then retried.
+/// A write is refused as busy while the storage engine's index lags behind its journal (write-ahead
+/// log). The import waits at most this long for the index, and then retries.
 const INDEX_CATCH_UP_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns the text of a row, to help the user fix the file.
@@ -218,8 +218,8 @@ impl ImportWriter {
         self.begin_row()?;
         let key = entry.key.clone();
         match self.normalize(entry) {
-            // Use a normal write only for a single value. It would collapse two equal siblings into
-            // one.
+            // Use a normal write only for a single value, because normal writes would collapse two
+            // equal siblings into one.
             Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
             Ok((entry, _)) => {
                 let total_bytes = entry
@@ -283,8 +283,8 @@ impl ImportWriter {
             self.write_value(line, &key, value, ExistingValuePolicy::AddSibling)?;
             self.drain_pending_to(0)?;
         }
-        // Undo the counting of the additional siblings, because all siblings of a key count as one
-        // row.
+        // Writing the additional siblings has raised these counters. Restore them, because all
+        // siblings of a key count as one row.
         (
             self.report.stored,
             self.report.overwritten_count,
@@ -430,8 +430,9 @@ impl ImportWriter {
 
     /// Waits for the oldest pending writes, until at most `bytes_max` bytes are in flight.
     fn drain_pending_to(&mut self, bytes_max: usize) -> Result<(), NodeError> {
-        // A write's retry starts only in `wait_for_first_attempt`. So call that on all these writes
-        // before waiting for any to be durable, which lets the retries run concurrently.
+        // A failed write is not retried until `wait_for_first_attempt` is called on it. So call
+        // that method on all of `oldest_writes` before waiting for any of them to be durable. Their
+        // retries then run concurrently.
         let mut oldest_writes = Vec::new();
         while self.pending_bytes > bytes_max
             && let Some((line, write_bytes, write)) = self.pending_writes.pop_front()

@@ -145,8 +145,8 @@ impl<R: BufRead> CsvReader<R> {
         &self.fields
     }
 
-    /// Swaps the fields of the last row into `spare_buffer`. The reader reuses the buffer that it
-    /// receives, so reading a row needs no allocation.
+    /// Exchanges the fields of the row that was read last with `spare_buffer`. The reader reuses
+    /// the spare buffer's memory for the next row, which avoids an allocation.
     pub fn swap_fields(&mut self, spare_buffer: &mut Fields) {
         std::mem::swap(&mut self.fields, spare_buffer);
     }
@@ -258,8 +258,7 @@ impl<R: BufRead> CsvReader<R> {
 /// Detects the separator: the one that splits the header and the other rows into the same number of
 /// fields. Fails if several separators are equally plausible, or if the first row is a title.
 pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
-    // Each candidate is a separator, the header's field count, and whether all rows have that
-    // count.
+    // Each candidate is (separator, the header's field count, whether all rows have that count).
     let mut candidates: Vec<(u8, usize, bool)> = Vec::new();
     let mut column_count_below_title = None;
     for separator in SEPARATORS {

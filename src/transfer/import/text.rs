@@ -1,6 +1,6 @@
-//! Decodes an imported file to UTF-8. The encoding is UTF-8 unless the user names another, or the
-//! file's first bytes indicate another. A file with invalid bytes is refused, and the error has the
-//! position of the first one.
+//! Decodes an imported file to UTF-8. The file is assumed to be UTF-8, unless the user or the
+//! file's first bytes indicate another encoding. A file with invalid bytes is refused, and the
+//! error gives the position of the first invalid byte.
 
 use std::io;
 use std::io::{BufRead, Read};
@@ -58,8 +58,8 @@ const BINARY_SIGNATURES: [(&[u8], &str); 4] = [
     ),
 ];
 
-/// The tags that identify a web page if a file begins with them. Accepting any tag would
-/// misidentify CSV headers such as `<TICKER>,<DATE>`.
+/// A file that begins with one of these tags counts as a web page. Other tags do not count, because
+/// a CSV header such as `<TICKER>,<DATE>` also looks like a tag.
 const WEB_PAGE_TAGS: [&str; 14] = [
     "html", "head", "body", "meta", "title", "script", "style", "link", "div", "table", "form",
     "h1", "p", "error",
@@ -145,8 +145,8 @@ impl<R: Read> TextReader<R> {
         }
 
         text_reader.has_bom = encoding_rs::Encoding::for_bom(&text_reader.raw_chunk).is_some();
-        // Detect UTF-16LE without a byte order mark. No other encoding has zeros in the second and
-        // fourth bytes.
+        // Detect UTF-16LE without a byte order mark. Two leading ASCII characters then have zeros
+        // in the second and fourth bytes, which no other encoding produces.
         let is_utf16 =
             matches!(text_reader.raw_chunk.as_slice(), [a, 0, b, 0, ..] if *a != 0 && *b != 0);
         text_reader.decoder = match declared_encoding {

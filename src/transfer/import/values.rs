@@ -69,8 +69,8 @@ impl<R: BufRead> JsonSplitter<R> {
     }
 
     /// Creates a splitter that returns the elements of the array at `path`. The file may have
-    /// several top-level objects, such as the pages of an API response. The array of each object is
-    /// then read.
+    /// several top-level objects, such as the pages of an API response. The splitter then reads the
+    /// array in each of them.
     pub fn open_nested_array(reader: R, value_bytes_max: usize, path: &str) -> Self {
         let nested_array = NestedArray {
             path: path.to_owned(),

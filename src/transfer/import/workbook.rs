@@ -89,7 +89,7 @@ pub fn write_csv(
     }
 
     // Limit the number of sheets that are tried. Many sheets can refer to the same XML file in the
-    // archive, so even a small workbook could cause unbounded reading.
+    // archive, so a small workbook could make this loop read that file very many times.
     let visible_sheets = sheets
         .iter()
         .filter(|(_, is_visible)| *is_visible)
@@ -207,8 +207,9 @@ fn check_sheet_is_unambiguous(
     Ok(())
 }
 
-/// Refuses a sheet with a formula whose result was not saved. A program that cannot evaluate
-/// formulas writes no results, or writes 0 for all of them and sets the flag `needs_recalculation`.
+/// Refuses a sheet with a formula whose result was not saved. Such a sheet comes from a program
+/// that cannot evaluate formulas. The program either omits the results, or writes 0 for every
+/// result and flags the workbook for recalculation (`needs_recalculation`).
 fn check_formula_results(
     workbook: &mut Workbook<'_>,
     sheet_name: &str,
@@ -337,8 +338,8 @@ fn write_sheet(
         write_row(&fields, widest_row_len, output)?;
     }
 
-    // The cell reader above does not report formulas, so a second pass is needed to check their
-    // results.
+    // The cell reader above does not report formulas, so checking their results takes a second
+    // pass. That pass is needed only if an empty cell or a zero may stand for a missing result.
     drop((cells, fields));
     if has_empty_cells || (needs_recalculation && has_zeros) {
         check_formula_results(workbook, sheet_name, needs_recalculation)?;
@@ -346,8 +347,8 @@ fn write_sheet(
     Ok(widest_row_len > 0)
 }
 
-/// Writes one CSV row. A sheet omits empty cells, so the row is padded to the width of the widest
-/// row so far, including the header.
+/// Writes one CSV row. A sheet omits empty cells, so this pads the row to `widest_row_len`. That is
+/// the width of the widest row so far, which is often the header.
 fn write_row(
     fields: &[Cow<'_, str>],
     widest_row_len: usize,

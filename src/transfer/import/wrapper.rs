@@ -111,7 +111,8 @@ impl OuterObjectScanner {
     }
 }
 
-/// The paths of all arrays that hold objects. Empty unless the file consists of exactly one object.
+/// The paths of the arrays that may hold the rows: arrays of objects, except those in
+/// `IGNORED_ARRAY_NAMES`. Empty unless the file has exactly one top-level object.
 fn find_candidate_arrays(mut reader: impl BufRead) -> io::Result<Vec<String>> {
     let mut scanner = OuterObjectScanner::default();
     let mut paths = Vec::new();
@@ -142,8 +143,8 @@ fn find_candidate_arrays(mut reader: impl BufRead) -> io::Result<Vec<String>> {
 }
 
 /// Finds the rows in a file that is a single object. Returns a `--key` value that selects them,
-/// such as `results[].id`, or `None` if the file has no array of objects. Fails unless exactly one
-/// array has rows with the field `key`.
+/// such as `results[].id`, or `None` if the file has no array of objects. If the file has such
+/// arrays, fails unless exactly one of them has the field `key` in its first row.
 pub fn find_nested_key<R: BufRead>(
     open_text: impl Fn() -> io::Result<R>,
     key: Option<&str>,

@@ -21,8 +21,8 @@ use ringfort_runtime::settings::{Configuration, ReloadScope};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
-/// The file's path within the data directory. One file holds both the private key and the
-/// certificate chain, so that they change atomically.
+/// The path of the uploaded certificate, within the data directory. One file holds both the private
+/// key and the certificate chain, so that they change atomically.
 const UPLOADED_PEM_PATH: &str = "identity/uploaded.pem";
 
 #[derive(Debug, thiserror::Error)]
@@ -172,7 +172,7 @@ impl CertificateUploads {
 /// Joins the uploaded files into one PEM text. Fails unless the key matches the certificate and the
 /// certificate is valid now.
 fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), UploadError> {
-    // Every DER file begins with 0x30, the tag of an ASN.1 SEQUENCE.
+    // Detect binary (DER) files. They begin with 0x30, the tag of an ASN.1 SEQUENCE.
     if [certificate, key]
         .iter()
         .any(|file| file.first() == Some(&0x30))

@@ -33,7 +33,7 @@ pub enum PresentedCredential {
     NoToken { is_authenticated: bool },
     /// The name of a valid token.
     Token(Arc<str>),
-    /// The hash of an invalid token, and the fleet that the token names as its issuer.
+    /// The hash of an invalid token, and the fleet that it names as its issuer, if any.
     Invalid([u8; 32], Option<Box<str>>),
 }
 
@@ -196,8 +196,8 @@ impl Refusals {
     pub fn record(&self, mut refusal: Refusal<'_>, credential: &PresentedCredential) {
         let state = self.control.state();
         let (token_state, token_name) = self.identify_token(credential);
-        // Store this reason in the table, but never send it to the client. It would reveal which
-        // fleets exist.
+        // Record that the token names an unknown fleet. Only the table gets this reason, because it
+        // would tell the client which fleets exist.
         if matches!(credential, PresentedCredential::Invalid(_, Some(issuer_fleet)) if !state.sections.fleets.contains_key(&**issuer_fleet))
         {
             refusal.details.reason =
@@ -286,7 +286,7 @@ impl Refusals {
         self.filtered_rows(|_| true)
     }
 
-    /// The groups that keep failing at this machine, the largest first.
+    /// The groups that keep failing on this machine, those with the most refusals first.
     pub fn failing_groups(&self) -> Vec<RefusalView> {
         let mut rows = self.filtered_rows(|keeps_failing| keeps_failing);
         sort::by_key(&mut rows, |row| std::cmp::Reverse(row.count));

@@ -25,7 +25,7 @@ const UNTHROTTLED_FAILURES_PER_ADDRESS: u32 = 20;
 /// The longest wait between attempts from one address. This wait is short, because other people may
 /// share the address.
 const SIGN_IN_WAIT_PER_ADDRESS_MAX: Duration = Duration::from_secs(60);
-/// The wait after the first throttled failure. Each further failure doubles the wait.
+/// The first wait once throttling begins. Each further failure doubles the wait.
 const SIGN_IN_INITIAL_WAIT: Duration = Duration::from_secs(1);
 /// Failures are forgotten after this long without a new failure. This is longer than any wait.
 const FAILURE_RECORD_TTL: Duration = Duration::from_secs(1800);
@@ -63,8 +63,9 @@ pub struct SignInThrottler {
 }
 
 impl SignInThrottler {
-    /// Throttle keys are HMACs of the account and address, and `secret` is the HMAC key. Without
-    /// that key, an attacker cannot choose input that maps to another person's throttle record.
+    /// Creates a throttler. Its records are looked up by an HMAC of the account and address, keyed
+    /// with `secret`. Without `secret`, an attacker cannot choose input that maps to another
+    /// person's throttle record.
     pub fn new(secret: &[u8; 32]) -> Self {
         let throttle = Throttle::new(THROTTLE_RECORDS_MAX, time::millis(FAILURE_RECORD_TTL));
         Self {
@@ -394,7 +395,8 @@ mod tests {
                 .sum::<u64>(),
             40
         );
-        // Meanwhile another failure arrives, and one of the entries is recorded after all.
+        // Another failure arrives while the entries are being written. Only the write of Ann's
+        // entry succeeds.
         throttler.count_failure(ann_group());
         throttler.mark_recorded(Some(&ann_group()), 20);
         assert!(

@@ -18,7 +18,7 @@ use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::error::NodeError;
 
-/// Limit on unused links. Only admins create them.
+/// The limit on unused links. It can be low, because only admins create links.
 const SIGN_IN_LINKS_MAX: usize = 64;
 
 /// For throttling, a wrong link code counts as a failed sign-in to this account name. No user can
@@ -29,7 +29,8 @@ pub(super) struct StoredLink {
     pub user: String,
     /// The user's password hash when the link was created.
     pub password_hash: String,
-    /// When the user was created. Distinguishes the user from a later user with the same name.
+    /// When the user was created. This prevents the link from working for a later user with the
+    /// same name.
     user_created_ms: u64,
     /// A snapshot of the single sign-on settings, which determine the user's scopes. The link
     /// becomes invalid if they change.
@@ -68,8 +69,8 @@ pub struct SignInLink {
 }
 
 impl Access {
-    /// Creates a one-time link for a user. Fails with [`Refused::LimitReached`] if too many unused links
-    /// exist.
+    /// Creates a one-time link for a user. Fails with [`Refused::LimitReached`] if too many unused
+    /// links exist.
     pub async fn create_sign_in_link(
         &self,
         caller: &Caller,

@@ -43,11 +43,11 @@ pub const CALLBACK_PATH: &str = "/sign-in/oidc/callback";
 /// For throttling, a failed single sign-on counts as a failed sign-in to this account name. No user
 /// can have this name.
 pub(super) const THROTTLE_ACCOUNT: &str = "<sign-on>";
-/// How long a discovery result is reused. Anybody can begin a sign-in, so this limits the requests
-/// to the provider.
+/// How long a discovery result is reused. Anybody can begin a sign-in, and could flood the provider
+/// with requests if the result were not cached.
 const DISCOVERY_TTL: Duration = Duration::from_secs(5);
-/// The maximum number of sign-in requests that wait for the provider at once. They count against
-/// the node's overall request limit, and must not crowd out other clients.
+/// The maximum number of sign-in requests that wait for the provider at once. The limit keeps them
+/// from using up the node's overall request limit and blocking other clients.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// The intervals between checks of the provider. The first applies while the provider works, the
 /// second while it fails.
@@ -87,8 +87,9 @@ impl SignOnFlow {
         state
     }
 
-    /// Derives the state, the nonce and the PKCE verifier from the flow's secret. Each is a hash,
-    /// so the state and the nonce do not reveal the cookie (OpenID Connect Core, 15.5.2).
+    /// Derives the state, the nonce and the PKCE verifier from the flow's secret. The state and the
+    /// nonce appear in URLs. They are hashes, so they do not reveal the secret in the cookie
+    /// (OpenID Connect Core, 15.5.2).
     fn state_nonce_and_verifier(&self) -> [String; 3] {
         ["state", "nonce", "verifier"]
             .map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
@@ -114,8 +115,8 @@ pub enum SignOnTestError {
     /// The provider's token endpoint fails, or rejects Ringfort's OAuth client credentials.
     #[error("{reason}")]
     TokenEndpoint { reason: String },
-    /// The provider rejects Ringfort as an OAuth client. However, the test had to use a placeholder
-    /// redirect URI, which may be the cause.
+    /// The provider rejects Ringfort as an OAuth client, but the settings may still be right. The
+    /// test knew no real redirect URI, and the provider may have rejected the placeholder.
     #[error(
         "{reason}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
     )]
@@ -368,9 +369,9 @@ impl SignOn {
 
         let groups = match &person.groups {
             Ok(groups) => groups,
-            // The groups claim is missing or invalid. Some providers, such as Keycloak, omit it for
-            // a user without groups, so end the user's sessions. Do not remove the user, because a
-            // wrong `oidc_claim` setting could also be the cause.
+            // The groups claim is missing or invalid. The user may have lost all groups: some
+            // providers, such as Keycloak, then omit the claim. So end the user's sessions. Do not
+            // remove the user, because a wrong `oidc_claim` setting could also be the cause.
             Err(reason) => {
                 self.end_sessions(&caller, &name).await?;
                 return Err(self.report_failure(ProviderFailure::Refused(format!(

@@ -15,8 +15,9 @@ impl Process {
     /// did not catch the error response.
     pub(super) fn fail_on_error_response(&mut self, call_number: u64, status: u16) {
         // A status other than 500 indicates a dependency failure: an error response that is not the
-        // app's fault. If this call has recorded none, it awaited a promise shared with another
-        // call. So copy the process's latest dependency failure.
+        // app's fault. If this call has recorded no such failure, the error reached it through a
+        // promise that it shares with another call. So assign the process's latest dependency
+        // failure to this call.
         if status != 500
             && let Some(open_call) = self.open_calls.get_mut(&call_number)
             && open_call.dependency_failure.is_none()
@@ -114,8 +115,8 @@ impl Process {
                 return self.fail_speculative_call(call_number, failure);
             }
             Cause::Threw => self.version.record_failure(failure),
-            // Replace the process even after a timeout, because later calls may await the same
-            // unresolved promise.
+            // Replace the process even after a timeout. The call may be stuck on a promise that
+            // never resolves, and later calls could await the same promise.
             Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => {
                 self.handle_exceeded_limit(call_number, failure)
             }

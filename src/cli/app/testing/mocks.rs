@@ -37,8 +37,8 @@ pub(super) struct MockServer {
 #[derive(Deserialize)]
 pub(super) struct MockResponse {
     id: u64,
-    /// The HTTP status. It is 0 if the test returned JavaScript's `Response.error()`, which closes
-    /// the connection.
+    /// The HTTP status. It is 0 if the test returned JavaScript's `Response.error()`, in which case
+    /// the connection is closed without a response.
     status: u16,
     headers: Vec<(String, String)>,
     /// The body in base64.

@@ -60,8 +60,9 @@ impl TestEnvironment {
                 .await?;
         }
 
-        // Allow the app's tasks to start no matter how late they are. With a lower limit, a clock
-        // jump might run or skip a nightly task, depending on the real time of day.
+        // Give the app's scheduled tasks the maximum lateness. A test can advance the clock past a
+        // task's scheduled time, which makes the run late. With a lower limit, the real time of day
+        // would decide whether a nightly task runs or is skipped.
         let Tasks { tasks } = node.control_client.get("/v1/tasks").await?;
         for TaskView {
             name,
@@ -192,8 +193,8 @@ impl TestEnvironment {
         Ok(cookie)
     }
 
-    /// Moves the node's clock forward, and waits until the app's objects have run all timers that
-    /// are now due. Returns the clock's total offset in milliseconds.
+    /// Moves the node's clock forward, and waits until all timers of the app that are now due have
+    /// run. Returns the clock's total offset in milliseconds.
     async fn advance_clock(&self, seconds: u64) -> Result<u64, Failure> {
         let add_within_limit = |offset_seconds: u64| {
             offset_seconds

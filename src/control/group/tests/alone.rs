@@ -169,7 +169,8 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
     );
     let piped_bytes = fs::read(&fifo_path).unwrap();
     let state_before = node_thread.join().unwrap();
-    // The FIFO received exactly one snapshot, which holds the state at the time it was triggered.
+    // The FIFO received exactly one snapshot. It holds the state from when the snapshot was
+    // triggered, not the final state.
     let snapshot_bytes = piped_bytes;
     let decoded_snapshot = snapshot::decode(&snapshot_bytes).unwrap();
     let snapshot_round: u32 = decoded_snapshot.state.buckets["a"].csv_columns[0]
@@ -195,7 +196,8 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
     assert_eq!(group.state(), state_before);
     group.close();
     drop(group);
-    // Install the snapshot from the FIFO. The replay must neither skip nor repeat a later entry.
+    // Store the bytes from the FIFO as the snapshot file. The replay must neither skip nor repeat a
+    // later entry.
     fs::write(dir.path().join("snapshot"), snapshot_bytes).unwrap();
     let group = runtime.block_on(open_single_node(dir.path()));
     assert_eq!(group.state(), state_before);

@@ -185,8 +185,8 @@ async fn isolated_nodes_refuse_commands_within_two_seconds_with_a_reason() {
         .into_iter()
         .find(|group| group.0.leader_ballot().is_some())
         .unwrap();
-    // `timeout` polls the proposal before it checks its timer, so a pause of the whole test machine
-    // cannot fail this test.
+    // `timeout` polls the proposal before it checks its timer, so a finished proposal is accepted
+    // even if the whole test machine has paused past the deadline.
     let outcome = tokio::time::timeout(Duration::from_secs(2), leader.propose(put_bucket("cut")))
         .await
         .unwrap();
@@ -252,8 +252,8 @@ async fn a_leader_with_a_slow_disk_sends_heartbeats_for_two_seconds_and_then_ste
     assert!(!follower.0.has_live_leader(), "of an earlier term");
     send_request(&follower, leader, Request::SlowDiskHeartbeat(ballot)).await;
     assert!(follower.0.has_live_leader());
-    // A simulated stall cannot begin before the uptime clock started, so wait until the uptime
-    // exceeds two seconds.
+    // `pretend_stalled` backdates the start of a write, but not to before the start of the uptime
+    // clock. To simulate a stall of over two seconds, first wait until the uptime is that long.
     eventually("time to stall", || {
         (Uptime::now().as_millis() > 2001).then_some(())
     })

@@ -227,7 +227,7 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
         );
     }
     let send_request = async |request: Request| response_to(request.encode(0)).await;
-    // Node 2 may neither request votes nor send heartbeats with node 1's ballot.
+    // Node 2 must not use node 1's ballot, either in a vote request or in a heartbeat.
     let forged_ballot = leader_ballot(9, 1);
     assert!(is_unable(
         &send_request(Request::Vote {

@@ -131,7 +131,8 @@ async fn a_sole_voter_leads_at_once_and_has_its_state_after_opening() {
     let group = cluster.start(1, StartMode::Existing).await;
     assert!(group.status().term > term);
     assert!(group.status().role == Role::Leader);
-    // The time includes disk syncs, so it is checked only under `tests/run --performance`.
+    // The elapsed time depends on the speed of disk syncs, so it is checked only under `tests/run
+    // --performance`.
     if std::env::var_os("RINGFORT_TIMED").is_some() {
         assert!(
             started_at.elapsed() < 2 * CONTROL_LEASE,
@@ -194,7 +195,7 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
     };
     cluster.commit(survivor, put_bucket("kept")).await;
     cluster.converged_state().await;
-    // Give the learner an entry that the survivor lacks.
+    // Give the learner (node 4) an entry that the survivor lacks.
     cluster.isolate(survivor);
     cluster.commit(4, put_bucket("only-elsewhere")).await;
     let learners_last_entry = cluster.node(4).status().last_entry;

@@ -110,8 +110,9 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
     cluster.close();
 }
 
-/// The lowest safe term is the first term in which a node cannot have voted. Responses from a mere
-/// majority of the voters are not enough to determine it.
+/// A node that has lost its votes needs the lowest safe term: the first term in which it cannot
+/// have voted. Any other voter may have been a candidate in a higher term than the rest, so
+/// responses from a majority are not enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lowest_safe_term_needs_a_response_from_every_other_voter() {
     let cluster = Cluster::with_nodes(3).await;

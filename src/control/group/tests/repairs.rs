@@ -56,8 +56,8 @@ async fn a_recovered_group_survives_repeated_restarts() {
 }
 
 /// The fixtures are control directories written by release 0.5.0. Each was processed by `ringfort
-/// recover control` or `ringfort doctor`, and the node then ran once. The trailing zeros of each
-/// segment file are stripped.
+/// recover control` or `ringfort doctor`, and the node then ran once. The fixtures omit the
+/// trailing zeros of each segment file, so the test restores them.
 #[tokio::test]
 async fn a_directory_recovered_or_repaired_by_release_0_5_0_opens() {
     for case in ["recovered", "repaired"] {

@@ -27,29 +27,31 @@ const ERRORS_SHOWN_MAX: usize = 5;
 /// An app error is attributed to an external server's error only if their last occurrences are at
 /// most this many seconds apart.
 const RELATED_ERROR_GAP_S_MAX: u64 = 10;
-/// The tolerance for comparing the start times of alarms and lasting changes. The start of an older
-/// change is known only to within five minutes.
+/// The tolerance for comparing the start times of alarms and lasting changes. Unless a change is
+/// recent, its start is known only to within five minutes.
 const START_TIME_TOLERANCE_MS: u64 = 5 * 60_000;
-/// An app may raise an alarm when a device's calls stop arriving. This is the longest expected
-/// delay of such an alarm.
+/// An app may raise an alarm when a client device stops calling it. This is the longest expected
+/// time from the end of the calls to that alarm.
 const APP_ALARM_DELAY_MS_MAX: u64 = 30 * 60_000;
 
 /// A lasting change in the outcomes of requests or background work, as read from the bundle.
 struct LastingChange {
     finding: Finding,
     series: Series,
-    /// The kind of change, such as `rose` or `floods`.
+    /// The kind of change, such as `rose`, or `floods` (most requests get one result, such as "not
+    /// found").
     change_kind: String,
     impact: Impact,
     is_fault: bool,
     affected_resources: Vec<Resource>,
-    /// If the change is about reads of missing keys, the import sources that fill the affected
-    /// bucket. Otherwise empty.
+    /// The import sources that load data into the affected bucket. Empty unless the change is about
+    /// reads of missing keys.
     import_sources: Vec<Resource>,
 }
 
-/// Adds each lasting change that is a fault to `current_findings`. Alarms caused by a change become
-/// consequences of that change. Returns the other changes, which may be intentional.
+/// Merges the lasting changes into `current_findings`. A change that an alarm explains is added to
+/// that alarm's finding. Any other change that is a fault gets its own finding, which lists the
+/// alarms that it caused. Returns the remaining changes, which may be intentional.
 pub(super) fn correlate(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -102,10 +104,10 @@ pub(super) fn correlate(
     trends
 }
 
-/// Reports external servers that were failing and have recovered. If an export calls such a server
-/// and stopped failing at the same time, the export's alarms become consequences of the server's
-/// failure. Those alarms usually outlast the failure, so the report would otherwise show them
-/// without their cause.
+/// Reports external servers that were failing and have recovered. An export that calls such a
+/// server may have stopped failing when the server recovered. The export's alarms are then listed
+/// as consequences of the server's failure. Those alarms usually outlast the failure, and would
+/// otherwise appear without their cause.
 fn recovered_server_findings(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -183,7 +185,7 @@ fn recovered_server_findings(
 /// The lines that describe `alarm` when it is listed as a consequence of another finding.
 fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
     // Dead-lettered jobs and parked (set-aside) sink deliveries need an operator's action even
-    // after their cause is fixed.
+    // after their cause is fixed, so keep the advice for them.
     let outlasts_cause = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
     let line = if outlasts_cause {
         format!("{} {}", alarm.cause, alarm.to_do)
@@ -205,8 +207,9 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
         }
 
         let resources = known_resources(error, "/resources");
-        // The first resource is the component that failed. Ignore `Resource::APP` unless it is
-        // first, because every finding about the app lists it.
+        // The first resource is the component that failed. Match on `Resource::APP` only if it is
+        // first. Every finding about the app lists that resource, so the error would match them
+        // all.
         let is_error_resource = |resource: &Resource| {
             resources.first() == Some(resource)
                 || (*resource != Resource::APP && resources.contains(resource))
@@ -330,7 +333,7 @@ impl LastingChange {
             .is_some_and(|resource| alarm.resources.contains(&resource));
 
         if matches!(code, Code::AccessRefused | Code::RequestsRefused) {
-            // A change lists the caller as its last resource.
+            // The last resource of a lasting change is the caller, such as a token.
             let is_same_caller = self
                 .finding
                 .resources
@@ -403,8 +406,9 @@ impl LastingChange {
                     .all(|resource| self.affected_resources.contains(resource))
         };
 
-        // These alarms can stay raised for a long time, so they may predate this change. Only
-        // failures raise them, so a slowdown cannot explain them.
+        // Only failures raise the following alarms, so a mere slowdown does not explain them. They
+        // can also stay raised for a long time, so rule out an alarm that is much older than this
+        // change.
         let is_failure_alarm = matches!(
             code,
             Code::JobsDead | Code::SinkParked | Code::RequestsRefused
@@ -442,9 +446,9 @@ impl LastingChange {
                 .any(|(alarm_code, kind)| alarm_code == code && affects_all_of_kind(kind))
     }
 
-    /// Whether this change may have caused an alarm from the app's stateful objects. The change
-    /// must have made device calls fail shortly before the alarm. The app never sees the failed
-    /// calls, so its alarm cannot name them as the cause.
+    /// Whether this change may have caused an alarm that one of the app's stateful objects raised.
+    /// That is possible if calls from client devices began to fail shortly before the alarm. The
+    /// app never sees the failed calls, so its alarm cannot name them as the cause.
     fn may_explain_app_alarm(&self, alarm: &Finding) -> bool {
         // The refusals must affect a whole fleet (a group of devices). One refused device cannot
         // explain an alarm about the other devices.
@@ -475,8 +479,9 @@ impl LastingChange {
 
     /// Adds this change to the finding of the alarm that explains it.
     fn attach_to(self, alarm: &mut Finding) {
-        // Prefer the suspected causes of this change over those of the alarm. They are more
-        // precise, because only the change records when calls last succeeded.
+        // Replace the alarm's suspected causes (`linked_changes`) with those of this change, which
+        // are more precise: only a lasting change records when calls last succeeded. If another
+        // change is already attached to the alarm, only add to the suspected causes.
         if self.change_kind == FAILS && alarm.code.is_some_and(Code::is_about_usage) {
             if alarm.concurrent_changes.is_empty() {
                 alarm.linked_changes.clear();

@@ -1,7 +1,7 @@
 //! Derives findings from recorded changes, for a diagnostics bundle's report. The findings cover
 //! imports with changed columns, buckets removed from a sink, scheduled or paused work, and the
-//! latest changes to data and settings. A sink streams changed values to an external system, its
-//! receiver.
+//! latest changes to data and settings. A sink streams changed values to an external system, which
+//! is called the sink's receiver.
 
 use serde_json::Value;
 
@@ -15,8 +15,8 @@ use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 
-/// The maximum delay between the start of a problem and its alarm, for refused requests and
-/// backlogs.
+/// An alarm about refused requests or a backlog is raised at most this long after the problem
+/// began.
 const ALARM_LAG_MS: u64 = 30_000;
 
 /// The changes to data and settings in the timeline (the log of cluster events), newest first.
@@ -33,8 +33,7 @@ fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
 }
 
 /// Adds to `finding` the changes that may explain `alarm`. Also adds advice that support staff can
-/// pass on to the customer. Handles only alarms caused by clients or configuration, not machine
-/// faults.
+/// pass on to the customer. Does nothing for an alarm about a faulty machine.
 pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, finding: &mut Finding) {
     if Code::from_name(&text_at(alarm, "/code")) == Some(Code::AppAlarm) {
         return link_deployment(documents, finding);
@@ -72,9 +71,10 @@ pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, find
     };
     let mut changes = timeline_changes(documents);
 
-    // A cluster-wide `app_failing` alarm always reports a rollback of the app (the customer's
-    // deployed code), and already names both versions. Link no change to this alarm, because the
-    // rollback is a result of the failure and not its cause.
+    // An `app_failing` alarm that names no machine reports that the app (the customer's deployed
+    // code) was rolled back. Its text already names the failed and the restored version. List no
+    // suspects for it: the timeline shows the rollback as a change, but the rollback is the
+    // failure's result and not its cause.
     if code == Code::AppFailing
         && facts.machine.is_none()
         && alarm.get("node").is_none_or(Value::is_null)
@@ -83,7 +83,8 @@ pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, find
         changes.clear();
     }
 
-    // Rule out a change if similar requests still succeeded long after it was made.
+    // Rule out a change if requests like the refused ones still succeeded long after the change was
+    // made.
     if matches!(code, Code::AccessRefused | Code::RequestsRefused)
         && let Some(success_ms) = last_success_ms(documents, &facts.resources)
     {
@@ -331,7 +332,8 @@ pub(super) fn destructive_changes(documents: &Documents) -> Vec<String> {
         .collect()
 }
 
-/// The latest changes, except for [`destructive_changes`] and admissions of nodes.
+/// The latest changes, except for [`destructive_changes`] and the admission of new nodes to the
+/// cluster.
 pub(super) fn latest_other_changes(documents: &Documents) -> Vec<String> {
     let is_listed = |change: &SuspectChange| {
         !change.effects.is_destructive && change.facts.action != Some(AuditAction::AdmitNode)

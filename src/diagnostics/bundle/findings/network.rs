@@ -15,8 +15,8 @@ use ringfort_base::limits::LATE_TIMERS_THRESHOLD_PERCENT;
 /// A machine with at least this CPU load is expected to respond to pings late.
 const BUSY_CPU_PERCENT: u64 = 90;
 
-/// A link with this many late pings counts as bad. A single process pause causes fewer, because the
-/// connection is closed after at most four late pings.
+/// A link with this many late pings counts as bad. A single pause of the peer's process cannot
+/// reach this number, because the connection is closed after at most four late pings in a row.
 const LATE_PINGS_THRESHOLD: usize = 5;
 
 /// One machine's view of its link to a peer.
@@ -202,7 +202,8 @@ impl LossyLinks {
 /// bad link cannot show which end is at fault.
 pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
     let mut links = all_peer_links(documents);
-    // Ignore links to a machine that is down, because their ping statistics are stale.
+    // Ignore links to a machine that is down, because their ping statistics are stale. A failed
+    // connection attempt counts as down, unless the link has broken repeatedly.
     links.retain(|link| {
         link.peer.answered_pings > 0
             && (link.peer.connect_failure.is_none() || link.peer.broken_connections > 1)
@@ -235,7 +236,8 @@ pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
     let busy_machines: Vec<String> = high_loads
         .map(|(name, load)| format!("{name} ({load} %)"))
         .collect();
-    // If several machines are busy, a few late pings may all involve the same machine by chance.
+    // If several machines are busy, any of them can delay a ping. A few late pings may then all
+    // involve the same machine by chance.
     let may_be_coincidence = busy_machines.len() > 1
         && bad_links
             .iter()
@@ -300,8 +302,8 @@ pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
 }
 
 /// Builds the finding for bad links that all end at `node`. The cause is either a bad network or
-/// CPU starvation. The node's timers distinguish the two, because only CPU starvation makes them
-/// run late.
+/// CPU starvation. If the node's timers run late, the cause is CPU starvation, because a bad
+/// network does not delay timers.
 fn blame_common_machine(
     documents: &Documents,
     node: u64,

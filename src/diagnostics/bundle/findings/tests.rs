@@ -14,8 +14,9 @@ fn findings_for_alarms(alarms: &[Value]) -> Findings {
     Findings::of(&[("alarms", json!({ "alarms": reported_alarms }))].into())
 }
 
-/// The findings for three machines, with many late pings on `bad_links`. Each machine's timers ran
-/// late for `late_percent` of the time, which measures its overload.
+/// The findings for three machines, with many late pings on `bad_links`. `late_percent` is the
+/// share of time for which each machine's timers ran late. A high value means that the machine is
+/// overloaded.
 fn findings_for_links(bad_links: &[(u64, u64)], late_percent: u64) -> Findings {
     let machine = |from_node: u64| {
         let late_pings = |to_node| {

@@ -1,8 +1,8 @@
 //! The signal handlers of the worker process (the server itself). They write a snapshot of a
 //! thread's registers and stack to a buffer, which the supervisor (the parent process) reads. A
 //! signal may arrive inside the allocator or with any lock held, so the handlers only make system
-//! calls. They copy the stack with `pwrite`, so only the kernel reads the stack. A corrupt stack
-//! pointer therefore cannot cause a second fault.
+//! calls. They copy the stack by passing its address to `pwrite`. If the stack pointer is corrupt,
+//! `pwrite` returns an error, whereas a direct read would cause a second fault.
 #![expect(
     unsafe_code,
     reason = "signal handlers have no safe interface (ADR 49)"
@@ -54,8 +54,8 @@ pub(super) fn install(buffer: File) -> io::Result<()> {
         previous_actions,
     });
 
-    // The standard library gives each thread an alternate signal stack. That stack has room for
-    // only one handler, so block all other signals while the handler runs.
+    // The handler runs on the alternate signal stack that the standard library gives each thread.
+    // That stack has room for only one handler, so block all other signals while the handler runs.
     action.sa_sigaction = handle_signal as *const () as usize;
     action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESTART;
     // SAFETY: the set is valid for writes.

@@ -19,8 +19,8 @@ use ringfort_base::{module_name, program};
 /// runtime, or repeat a recursion.
 const FRAMES_MAX: usize = 48;
 
-/// Function symbols are indexed by start address, in blocks of this size. Building this index is
-/// faster than sorting the symbols.
+/// The address space is divided into blocks of this size. For lookups, each function symbol is
+/// assigned to the block in which it starts. That is faster than sorting the symbols.
 const BLOCK_BYTES: u64 = 64 * 1024;
 
 pub(super) struct Unwinder<'a> {

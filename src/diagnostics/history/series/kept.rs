@@ -36,8 +36,8 @@ impl SampleBuffers {
         }
     }
 
-    /// Loads the stored history. The monotonic time resumes at the time of the last stored sample
-    /// plus the downtime.
+    /// Loads the stored history. The monotonic clock restarts with the process, so this also sets
+    /// an offset for new samples: the last stored sample's monotonic time plus the downtime.
     pub(super) fn restore(&mut self, stored: StoredHistory, now_ms: u64) {
         let Some(last_sample) = stored.minutes.last() else {
             return;

@@ -166,7 +166,7 @@ fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
     }
 }
 
-/// Every release writes this format, so its bytes must not change.
+/// All releases share this encoding of samples, so its bytes must not change.
 #[test]
 fn history_format_1_matches_the_golden_bytes() {
     let operation = OperationSample {

@@ -1,5 +1,5 @@
 //! Advises an operator what to check first for a trend, based on the usual causes of such a trend.
-//! A trend is a lasting change in a series, which counts one kind of result that clients get.
+//! A series counts one kind of result that clients get. A trend is a lasting change in a series.
 
 use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;

@@ -1,7 +1,10 @@
-//! Adds evidence to each group of related symptoms, such as failing or slow requests. Such a group
-//! is called a cause, and its `lead` is its root symptom. The evidence consists of the errors of
-//! the affected components, and the suspects: changes to configuration or data from the time when
-//! the symptoms began. A cause with its evidence is a finding, reported as a [`LastingChange`].
+//! Adds evidence to groups of related symptoms. A symptom is a `Trend`: a lasting change in a
+//! metric series, such as a rise in failed requests. A `SymptomGroup` is also called a cause, and
+//! its `lead` is its root symptom.
+//!
+//! There are two kinds of evidence: the errors of the affected components, and suspects. A suspect
+//! is a change to configuration or data that was made when the symptoms began. A cause with its
+//! evidence is a finding, reported as a [`LastingChange`].
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -27,15 +30,15 @@ use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 
 /// The maximum number of findings to report. [`OutcomesView::series`] still lists every series.
 const FINDINGS_MAX: usize = 20;
-/// The maximum number of effects that a finding lists. The same limit applies to its list of trends
-/// that began at about the same time.
+/// The maximum number of effects that a finding lists. The same limit applies to its related trends
+/// (those that began at about the same time).
 const RELATED_TRENDS_MAX: usize = 8;
 const OTHER_SERIES_MAX: usize = 3;
 const ERRORS_MAX: usize = 3;
 /// A crash of the app's process counts as evidence only if it occurred at least this often.
 const CRASH_COUNT_MIN: u64 = 3;
-/// A client's writes to a bucket are suspected only if they began with the symptom, after a pause
-/// of at least this length.
+/// A client's writes to a bucket are a suspect only if they began at the same time as the symptom.
+/// The client must not have written to the bucket for this long before.
 const IDLE_BEFORE_WRITES_S: u64 = 60;
 /// If client errors exceed this share of all requests, they count as a failure of the whole
 /// cluster. For example, all devices of a fleet are refused once their sign-in key is removed.
@@ -51,8 +54,8 @@ pub(super) struct ClusterEvidence<'s> {
 }
 
 impl ClusterEvidence<'_> {
-    /// Turns causes into findings, the worst impact first. `entries` is the cluster's timeline of
-    /// events, oldest first.
+    /// Turns causes into findings, the worst impact first. `timeline` holds the cluster's events,
+    /// oldest first.
     pub(super) fn build_findings(
         &self,
         mut causes: Vec<SymptomGroup>,
@@ -80,8 +83,8 @@ impl ClusterEvidence<'_> {
         for mut cause in causes.into_iter().take(FINDINGS_MAX) {
             let mut suspects = self.select_suspects(&cause, &changes);
             // After the app has changed, a "not found" result is weak evidence. The new version may
-            // read a missing optional key, and then fail for an unrelated reason. So promote the
-            // first effect to be the lead.
+            // read a missing optional key, and then fail for an unrelated reason. So if the lead is
+            // such a result, replace it with the first effect.
             let may_be_harmless_miss =
                 cause.lead.change == FAILS && !cause.lead.series.is_failure();
             if may_be_harmless_miss
@@ -116,8 +119,8 @@ impl ClusterEvidence<'_> {
             )
         });
 
-        // If a timeline entry is linked to a finding, remove it from every finding's list of merely
-        // coincident entries (`shortly_before`).
+        // `shortly_before` lists timeline entries with no known link to a finding. Remove from it
+        // every entry that is `linked` to any of the findings.
         let linked_entries =
             Vec::from_iter(findings.iter().flat_map(|finding| finding.linked.clone()));
         for finding in &mut findings {
@@ -166,8 +169,9 @@ impl ClusterEvidence<'_> {
             alarm_code
         };
 
-        // If requests for a document are refused, do not suspect a write to that document. Its
-        // content never causes a refusal: the write was merely the last request to succeed.
+        // If requests for a document are refused, do not suspect a write to that document. A
+        // document's content never causes a refusal. The write was merely the last request to
+        // succeed.
         let is_refused_by_document = lead.series.kind == SeriesKind::Document
             && lead.series.is_client_request()
             && lead.series.is_error_code();
@@ -208,9 +212,10 @@ impl ClusterEvidence<'_> {
         suspects
     }
 
-    /// Adds a change to a task's definition as a suspect for missing keys. The change counts only
-    /// if the writes to the bucket stopped with it. The search reaches further back than for other
-    /// changes, because the keys expire a whole TTL after the task last rewrote them.
+    /// Adds a change to a scheduled task as a suspect for missing keys: the task may have stopped
+    /// refreshing keys that have a TTL. The change counts only if the writes to the bucket stopped
+    /// at the same time. The search reaches further back than for other changes, because the keys
+    /// disappear a whole TTL after their last write.
     fn add_changed_task(
         &self,
         miss_trend: &Trend,
@@ -344,8 +349,9 @@ impl ClusterEvidence<'_> {
         }
 
         let errors = self.view.errors.iter().filter(|error| {
-            // Every fault in the app's code lists the app as affected, so any crash of the app's
-            // process would pass this filter. Ignore rare crashes, which are probably unrelated.
+            // Whenever the app's code fails or is slow, the app is in `affected`. Any crash of the
+            // app's process would then pass this filter. Ignore rare crashes, which are probably
+            // unrelated.
             let is_isolated_crash =
                 error.resources.first() == Some(&Resource::APP) && error.count < CRASH_COUNT_MIN;
             cause.has_fault()
@@ -438,8 +444,9 @@ impl ClusterEvidence<'_> {
         known_condition.or_else(|| self.detect_hung_workers(component))
     }
 
-    /// Detects queue workers that hang in a job. Such workers still send job reports, but neither
-    /// finish an attempt nor take another job. Their reports can thus only be lease extensions.
+    /// Detects queue workers that hang in a job. A worker sends a job report to finish an attempt
+    /// or to extend its lease. If reports arrive but no attempt finishes and no job is taken, the
+    /// workers are only extending leases.
     fn detect_hung_workers(&self, queue: Resource) -> Option<BlockingCondition> {
         let has_recent_calls = |select: &dyn Fn(&Series) -> bool| {
             self.traffic
@@ -472,8 +479,8 @@ impl ClusterEvidence<'_> {
     }
 
     /// Describes the busiest other series of the root symptom's object (such as a bucket). Returns
-    /// an empty list if that symptom is a failure or slowdown, because its text already states the
-    /// share of affected calls.
+    /// an empty list if the symptom is a failure or slowdown, because the symptom's text already
+    /// states the share of affected calls.
     fn describe_other_series(&self, cause: &SymptomGroup) -> Vec<String> {
         let object = &cause.lead.series.object;
         if cause.lead.is_fault() || object.is_empty() {
@@ -527,8 +534,9 @@ fn have_calls_stopped_at_change(periods: &[Period], change_age_s: u64, onset_age
     let last_before_onset = periods
         .iter()
         .find(|period| period.calls > 0.0 && period.age_s >= onset_age_s);
-    // The keys expired `change_age_s - onset_age_s` seconds after the change. To keep them alive
-    // before, the task must have rewritten them at least that often.
+    // The keys expired `change_age_s - onset_age_s` seconds after the change, which estimates their
+    // TTL. A task that kept them alive must have written within one TTL before the change. Allow at
+    // least a minute.
     last_before_onset.is_some_and(|period| {
         period.start_age_s() >= change_age_s
             && period.age_s <= change_age_s + (change_age_s - onset_age_s).max(MINUTE_S)
@@ -576,8 +584,9 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     }
 }
 
-/// Whether a rise coincides with the loss of a machine. Such a rise is not real: the lost machine's
-/// clients now count on the other machines, while its own past counts are missing.
+/// Whether a rise coincides with the loss of a machine. Such a rise is not real. The other machines
+/// now count the requests of the lost machine's clients. The earlier requests of those clients are
+/// missing, because the lost machine stored their counts.
 fn is_caused_by_lost_machine(trend: &Trend, timeline: &[EntryView], now_ms: u64) -> bool {
     let onset_ms = now_ms.saturating_sub(trend.age_s * 1000);
     let losses = timeline.iter().filter(|entry| {

@@ -39,8 +39,8 @@ pub struct OutcomesView {
 pub struct LastingChange {
     #[serde(flatten)]
     pub series: Series,
-    /// How the series changed. `floods` means that most requests get this series' result, even if
-    /// they did so before.
+    /// How the series changed. `floods` means that most requests get this series' result, whether
+    /// or not that is new.
     #[schemars(transform = schema::one_of(&["rose", "began", "fell", "stopped", "floods", "fails", "slowed"]))]
     pub change: String,
     pub text: String,
@@ -63,8 +63,8 @@ pub struct LastingChange {
     pub shortly_before: Vec<String>,
     #[serde(default)]
     pub impact: Impact,
-    /// Text that explains the result code, and names the resources modified by the entries in
-    /// `linked`. May be empty.
+    /// An explanation of the result code, followed by the resources that the entries in `linked`
+    /// modified. May be empty.
     #[serde(default)]
     pub trigger: String,
     /// The effects of the change on dependent components.

@@ -1,7 +1,7 @@
-//! Mails digests of the alarms that the hosted app defines. The app's objects (its stateful
-//! instances) can each raise such an alarm. A digest covers one alarm, and reports the objects that
-//! have newly raised it. The recipients in the setting `mail_to` get only the number of objects.
-//! Those in `mail_alarms` get the objects' ids.
+//! Mails digests of the alarms that the hosted app defines. The app has stateful objects, and each
+//! object can raise such an alarm. A digest covers one alarm, and reports the objects that have
+//! newly raised it. The recipients in the setting `mail_to` get only the number of objects. Those
+//! in `mail_alarms` get the objects' ids.
 //!
 //! [`Digests::scan`] is called periodically, and reads one page of objects per alarm. With more
 //! objects a full scan takes longer, but the cost of each call stays the same.
@@ -76,8 +76,8 @@ impl Digests {
             .collect();
     }
 
-    /// Resets the scan of every alarm except those in `raised_alarms`. An object that raises such
-    /// an alarm again then counts as new. Unsent ids are retained.
+    /// Resets the scan of every alarm except those in `raised_alarms`. If an alarm is raised again
+    /// after its reset, all of its objects count as new. Unsent ids are retained.
     pub(super) fn reset_scans_except(&mut self, raised_alarms: &[AppAlarm]) {
         self.0.retain(|subject, (_, scan)| {
             if raised_alarms.iter().any(|alarm| alarm.subject == *subject) {
@@ -134,8 +134,9 @@ impl Digests {
             }
             let (subject, text) = compose_digest(alarm, unsent_ids.len());
 
-            // The ordinary alarm mail to `mail_to` already covers the first object. A mail with the
-            // count is needed only if there are several objects, or if that mail was sent earlier.
+            // `mail_to` gets an ordinary alarm mail when the first object raises the alarm. So it
+            // needs a mail with the count only for further objects: if there are several now, or if
+            // the ordinary mail has already been sent.
             let needs_count_mail = unsent_ids.len() > 1
                 || mailed_alarms.contains(&AlarmKey {
                     code: Code::AppAlarm,

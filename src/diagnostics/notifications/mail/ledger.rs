@@ -16,12 +16,13 @@ use ringfort_store::data_dir;
 
 /// The hourly limit on mails about alarms and crashes. Further mails would add no information.
 const MAILS_PER_HOUR_MAX: u32 = 6;
-/// A digest is a mail that lists the hosted app's objects that have raised an app-defined alarm.
-/// Each such alarm may send this many digests in a burst, and then one per [`DIGEST_INTERVAL_MS`].
+/// The hosted app can define alarms, which its stateful objects raise. A digest is one mail that
+/// lists the objects that raised an alarm. Each alarm may send this many digests in a burst, and
+/// then one per [`DIGEST_INTERVAL_MS`].
 const DIGEST_BURST: u64 = 3;
 const DIGEST_INTERVAL_MS: u64 = 600_000;
 
-/// This file is in the directory of the queued mails.
+/// The ledger's file name, within the mail queue's directory.
 const LEDGER_FILE: &str = "ledger.json";
 
 /// The ledger is stored as JSON, so fields may only be added.
@@ -45,8 +46,9 @@ pub(super) struct MailLedger {
     /// back to a full burst.
     #[serde(rename = "digests")]
     digest_refill_times: BTreeMap<String, u64>,
-    /// For each alarm, the ids of the objects that wait for the next digest. A scan after a restart
-    /// cannot recover them, because the alarm may have ended by then.
+    /// For each alarm, the ids of the objects that wait for the next digest. They are saved because
+    /// the alarm may have ended by the next start, and listing the active alarms would then miss
+    /// them.
     #[serde(rename = "unsent")]
     pub(super) unsent_ids: Vec<(AppAlarm, BTreeSet<String>)>,
 }
@@ -75,8 +77,8 @@ impl MailLedger {
         MAILS_PER_HOUR_MAX.saturating_sub(self.mail_count)
     }
 
-    /// Filters this machine's crash reports down to those that may need a mail. Also removes the
-    /// fingerprints that have no recent report from the ledger.
+    /// Filters this machine's crash reports down to those that may need a mail. Also drops each
+    /// mailed fingerprint that has no recent report, and each handled id whose report is gone.
     pub(super) fn new_crashes(&mut self, mut reports: Vec<Short>, now_ms: u64) -> Vec<Short> {
         let recent_range_ms = now_ms.saturating_sub(time::millis(UNSENT_MAIL_TTL))
             ..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
@@ -111,9 +113,9 @@ impl MailLedger {
     /// Returns whether the alarm's rate limit allows a digest now, and counts the digest if so.
     /// Digests do not count towards the hourly limit for the cluster's own alarms.
     pub(super) fn try_count_digest(&mut self, alarm_subject: String, now_ms: u64) -> bool {
-        // `refilled_at_ms` is when an alarm's burst allowance is full again. Drop the entries that
-        // are already full. Also drop those later than `refill_max_ms`, which only a wrong clock
-        // can produce.
+        // `refilled_at_ms` is when an alarm's burst allowance is full again. Each digest postpones
+        // that time by one interval. Drop the times that have passed. Also drop those later than
+        // `refill_max_ms`, which only a wrong clock can produce.
         let refill_max_ms = now_ms + DIGEST_BURST * DIGEST_INTERVAL_MS;
         self.digest_refill_times
             .retain(|_, refilled_at_ms| (now_ms..=refill_max_ms).contains(refilled_at_ms));

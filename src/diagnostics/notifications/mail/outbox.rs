@@ -27,8 +27,9 @@ use ringfort_store::data_dir;
 
 /// The delay before the first retry of a mail. It is long enough for a relay to restart.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
-/// The retry delay doubles up to this limit. The limit exceeds a greylisting delay (for which a
-/// relay defers mail from a new sender). It also avoids resending megabytes every minute for days.
+/// The retry delay doubles up to this limit. The limit is long enough to outlast greylisting, in
+/// which a relay defers mail from a new sender for some minutes. A long delay also avoids resending
+/// a large mail every minute for days.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// The retry delay after a refused login. It is long, because a directory service may lock an
 /// account after a few failed logins within half an hour.
@@ -145,7 +146,7 @@ impl Outbox {
         options: &MailOptions,
         mail: Vec<u8>,
     ) -> Result<Vec<PathBuf>, NodeError> {
-        // File names sort in the order of writing.
+        // Begin each file name with the time and a counter, so that the names sort in queue order.
         let prefix = format!(
             "{:016x}-{:08x}",
             WallTime::now().as_millis(),
@@ -271,7 +272,7 @@ impl Outbox {
                         PendingRetry::after_failure(delivery.deferred_mails.remove(&path), failure);
                     delivery.deferred_mails.insert(path, retry);
                 }
-                // The next mail would fail in the same way.
+                // The failure blocks all mail, so do not try the remaining mails.
                 None if delivery.blocking_failure.is_some() => break,
                 None => {}
             }
@@ -279,9 +280,9 @@ impl Outbox {
         rejected_mails
     }
 
-    /// Tries once to send a mail, bypassing the on-disk queue. The short timeout can cause a
-    /// duplicate delivery, which must be harmless. Fails while mail is paused after a refused
-    /// login.
+    /// Tries once to send a mail, bypassing the on-disk queue. The timeout is short, so a mail may
+    /// arrive even though this fails. Use this only if a duplicate mail is harmless. Fails while
+    /// mail is paused after a refused login.
     pub(super) async fn send_unqueued(
         &self,
         options: &MailOptions,

@@ -35,8 +35,8 @@ pub(super) fn list_queued_mails(
             return true;
         };
         if dates::is_future(queued_at_ms, now_ms) {
-            // The mail was queued while the clock was ahead, so reset its queue time to now. With a
-            // future queue time, an undeliverable mail would be retried until then.
+            // The mail was queued while the clock was ahead, so reset its queue time to now.
+            // Otherwise an undeliverable mail would not expire until after that future time.
             let _set_result = set_queued_at_ms(path, now_ms);
         }
 

@@ -21,10 +21,11 @@ use ringfort_runtime::settings::mail::{MailOptions, SmtpSecurity, check_login, p
 use ringfort_runtime::worker;
 
 /// The timeout for each reply before the message body is sent. It is short, because a stalled relay
-/// delays alarms. Aborting at that stage cannot duplicate the mail.
+/// delays alarms. A timeout before the body is safe to retry, because the relay does not have the
+/// mail yet.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for the reply after the message body. It is long, because aborting at that stage may
-/// deliver the mail twice (RFC 5321 §4.5.3.2.6).
+/// The timeout for the reply after the message body. It is long, because the relay may already have
+/// accepted the mail, and a retry would deliver it twice (RFC 5321 §4.5.3.2.6).
 const BODY_REPLY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for `QUIT` is short, because nothing depends on its reply.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -78,8 +79,8 @@ impl Relay {
         };
         let (host, port, security) = parse_relay_url(&options.relay_url)
             .ok_or_else(|| FailureKind::Unreachable.with_reason("`mail_server` is no address"))?;
-        // Check that the password is not sent without TLS. Cluster-wide settings are checked when
-        // they are stored, but settings from a configuration file are not.
+        // Refuse to send the password without TLS. This check is needed for settings from a
+        // configuration file, because only cluster-wide settings are checked when they are stored.
         check_login(&options.relay_url, &options.user)
             .map_err(|why| FailureKind::Login.with_reason(why))?;
 

@@ -1,5 +1,5 @@
-//! Sends the mails for check-ins, the cluster's periodic status reports to the vendor. These mails
-//! are the status summary for the vendor, and notices for the customer's admins.
+//! Sends the mails for check-ins, the cluster's periodic status reports to the vendor. There are
+//! two kinds of mail: the status summary for the vendor, and notices for the customer's admins.
 
 use lettre::message::{MultiPart, SinglePart};
 

@@ -25,8 +25,9 @@ use ringfort_runtime::worker;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a connection must stay open before its messages count as delivered. A load balancer
 /// whose server is down retries for some seconds, and then closes the connection. If that close
-/// came just after ours, it would look like a confirmation. So this value avoids all common load
-/// balancer timeouts: none lies between it and `HOLD_DURATION + CLOSE_TIMEOUT`.
+/// came just after ours, it would look like a confirmation. This value is therefore chosen so that
+/// no common load balancer timeout lies between `HOLD_DURATION` and
+/// `HOLD_DURATION + CLOSE_TIMEOUT`.
 const HOLD_DURATION: Duration = Duration::from_millis(12_500);
 /// After we close our half, the server must close its half within this time to confirm the
 /// messages.
@@ -34,8 +35,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time to wait after the close timeout, to measure how late a slow server closes.
 const LATE_CLOSE_WAIT: Duration = Duration::from_secs(5);
 const HOLD_DURATION_MAX: Duration = Duration::from_secs(60);
-/// No messages are written during this final period of a connection, so that a slow server can
-/// finish reading before the close.
+/// No new messages are accepted for this long before a connection is closed, so that a slow server
+/// can finish reading before the close.
 const CATCH_UP_DURATION: Duration = Duration::from_millis(2500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 

@@ -16,8 +16,8 @@ const CHECKSUM_CONTEXT: &[u8] = b"devices";
 /// are far smaller, even with the longest ids.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// One page of the file: the table key of a fleet (a set of devices), and a batch of its
-/// `(device id, contact)` rows.
+/// One page of the file: the key that identifies a fleet (a set of devices), and a batch of that
+/// fleet's `(device id, contact)` rows.
 pub(super) type ContactPage = (String, Vec<(String, Contact)>);
 
 pub(super) fn write_page(file: &mut impl Write, page: &ContactPage) -> io::Result<()> {

@@ -64,8 +64,8 @@ struct FleetTable {
     contacts: BTreeMap<Box<str>, Contact>,
     all_time_sample: DeviceSample,
     /// One sample for each recent period of [`ACTIVE_WINDOW_S`] seconds, keyed by the period's
-    /// number. They are used to count active devices. `all_time_sample` would miss a few active
-    /// devices among a million.
+    /// number. They are used to count active devices. `all_time_sample` is too sparse for that: if
+    /// only a few devices among a million are active, it probably contains none of them.
     recent_samples: BTreeMap<u32, DeviceSample>,
 }
 
@@ -90,9 +90,9 @@ pub fn is_within_period(period_s: u32, at_s: u32, now_s: u32) -> bool {
     (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_WINDOW_S)).contains(&at_s)
 }
 
-/// Returns a sort key for choosing the latest among the contacts that different nodes have for one
-/// device. A later time ranks higher. But a time far in the future ranks lowest, because it comes
-/// from a wrong clock.
+/// Different nodes may have different request times for one device. Returns a sort key for choosing
+/// the latest time. A later time ranks higher. But a time far in the future ranks lowest, because
+/// it comes from a wrong clock.
 pub fn recency_rank(at_s: u32, now_s: u32) -> u32 {
     if at_s > now_s.saturating_add(ACTIVE_WINDOW_S) {
         0
@@ -131,7 +131,7 @@ impl ContactTable {
         }
     }
 
-    /// A fleet's devices with an id greater than `after`, in order.
+    /// A fleet's devices with an id greater than `after_id`, in order.
     pub(super) fn devices_after(
         &self,
         fleet_key: &str,
@@ -268,7 +268,7 @@ impl DeviceSample {
         self.hash_max == u64::MAX
     }
 
-    /// Estimates the number of devices whose last request time satisfies `matches`.
+    /// Estimates the number of devices whose last request time satisfies `predicate`.
     pub(super) fn estimate_count(&self, predicate: impl Fn(u32) -> bool) -> u64 {
         let sampled_count = self
             .at_s_by_hash

@@ -2,8 +2,8 @@
 //! request to each owner (replica). A *digest* is the causal context of the owner's copy, without
 //! the value.
 //!
-//! Each read has its own quorum state machine. A read is added only to unsent messages, so it never
-//! gets a response from before its start.
+//! Each read has its own quorum state machine. A read joins only messages that have not been sent
+//! yet, so it never sees an owner's state from before the read began.
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};

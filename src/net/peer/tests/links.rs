@@ -208,7 +208,8 @@ async fn a_peer_added_during_a_cut_is_reached_after_the_cut_ends() {
 async fn pings_keep_an_idle_connection_open() {
     let (node1, node2) = connected_pair().await;
     let last_received_at = node1.peers.links()[0].last_received_at.unwrap();
-    // Wait past the silence limit, so that only pings can have kept the connection open.
+    // Wait past the idle timeout (`PEER_SILENCE_MAX`), so that only pings can have kept the
+    // connection open.
     let after_idle_timeout = last_received_at
         + ringfort_base::limits::PEER_SILENCE_MAX
         + crate::peer::dial::PEER_PING_INTERVAL;
@@ -286,8 +287,8 @@ async fn only_the_newest_incarnation_of_a_node_is_admitted() {
     );
     connect(&node1, &node2).await;
 
-    // An incarnation is one run of a process. With equal incarnation numbers the random tie-breaker
-    // decides, so every node chooses the same process.
+    // An incarnation is one run of a process. If two incarnations have the same number, every node
+    // admits the one with the higher tie-breaker. Here that is `node2`.
     let older_duplicate = TestNode::start_with(
         &authority.issue_identity(2),
         settings_with_incarnation(7, 4),
@@ -334,7 +335,7 @@ async fn only_the_newest_incarnation_of_a_node_is_admitted() {
     assert_eq!(node1.call(&node2, Lane::Requests, b"ab").await, b"ba");
     older_duplicate.peers.close().await;
 
-    // A newer incarnation closes the connections of `node2` in both directions.
+    // When `node1` admits a newer incarnation, it closes its connections to and from `node2`.
     let pending_call = node2.peers.call(node1.id, Lane::Requests, b"wait", TIMEOUT);
     node1.wait_for_blocked_requests(1).await;
     let newer_duplicate = TestNode::start_with(

@@ -268,7 +268,7 @@ async fn invalid_certificates_fail_the_handshake() {
 #[tokio::test]
 async fn a_dialler_rejects_the_wrong_node_and_a_non_peer_certificate() {
     let (node1, node2, authority, _third_identity) = connected_pair_with_third_identity().await;
-    // Node 2 dials node 4 at the address of node 1.
+    // Node 2 is given node 1's address for node 4, so it reaches the wrong node.
     assert!(node2.peers.add_member(NodeId(4), vec![node1.address()]));
     eventually("the wrong node is noticed", || {
         node2.event_count(TransportEvent::WrongNode) > 0
@@ -282,8 +282,8 @@ async fn a_dialler_rejects_the_wrong_node_and_a_non_peer_certificate() {
             .all(|lane| lane.address.is_none())
     );
     assert_eq!(node1.event_count(TransportEvent::DuplicateNodeId), 0);
-    // The dialled node presents the wrong kind of certificate: one for server authentication, as
-    // used for client connections. A peer certificate is issued for client authentication.
+    // The dialled node presents the wrong kind of certificate: its extended key usage is
+    // `ServerAuth`. A peer certificate must have `ClientAuth`, even on the listening side.
     let server_identity = authority.issue_custom_identity(5, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });

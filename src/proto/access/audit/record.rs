@@ -56,7 +56,7 @@ pub enum AuditAction {
     Restore,
 
     ChangeCertificate,
-    // Raises the cluster's data format version (its level).
+    // Raises the cluster's format level, which is the version of its data formats.
     RaiseLevel,
     CheckRelease,
     CancelRelease,
@@ -111,7 +111,8 @@ pub enum Detail {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AuditRecord {
     pub action: AuditAction,
-    /// The resource that was acted on, followed by any resources that the first one refers to.
+    /// The first resource is the target of the action. Any others are resources that the target
+    /// refers to.
     pub resources: Vec<Resource>,
     pub node: Option<NodeId>,
     pub detail: Option<Detail>,

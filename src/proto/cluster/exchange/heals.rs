@@ -7,8 +7,8 @@
 //!   → roots match in the next round
 //! ```
 //!
-//! The quiet period is the time without writes after which a Merkle root is considered stable. Each
-//! step assumes that the whole partition is transferred, so the estimate is usually too long. It is
+//! The quiet period is the time without writes after which a Merkle root is considered stable. The
+//! estimate assumes that each step handles the whole partition, so it is usually too long. It is
 //! too short if a comparison fails (a lost response, a full disk), because the repair then restarts
 //! only in the next round.
 

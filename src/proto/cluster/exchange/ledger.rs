@@ -24,12 +24,12 @@ pub const UNCOMPARED_AFTER_MS: u64 = 60_000;
 pub struct CopyState {
     /// When the roots last matched.
     pub last_matched_ms: Option<u64>,
-    /// Since when the copies have differed by more than writes in flight.
+    /// Since when the copies have had a difference that writes in flight do not explain.
     pub differs_since_ms: Option<u64>,
     /// When the roots last differed.
     last_differed_ms: u64,
-    /// When differing roots were first seen after the last absence of the other owner. An absence
-    /// lasts at least [`UNCOMPARED_AFTER_MS`].
+    /// When differing roots were first seen after the other owner's last absence. The owner counts
+    /// as absent after [`UNCOMPARED_AFTER_MS`] without a root from it.
     exchange_resumed_ms: u64,
     /// When the last comparison ended.
     last_compared_ms: Option<u64>,

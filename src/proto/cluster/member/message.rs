@@ -27,7 +27,7 @@ const FORMAT_VERSION: u8 = 5;
 #[serde(rename_all = "lowercase")]
 pub enum ServingStatus {
     Yes,
-    /// The node finishes running requests and accepts no new requests.
+    /// The node is being drained or is stopping, so clients should use other nodes.
     Draining,
     /// The node has lost data, and must restore it from its peers before it serves.
     Recovering,
@@ -73,7 +73,7 @@ impl StatusReport {
 /// Digests of a node's state. Peers compare them to check that all nodes agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StateDigests {
-    /// The index of the last Raft log entry that the control and layout digests cover.
+    /// The Raft log index at which `control_digest` and `layout_digest` were computed.
     pub applied_index: u64,
     /// The digest of the Raft-replicated control state. Different digests at the same index mean
     /// that the nodes have applied different commands.
@@ -84,8 +84,8 @@ pub struct StateDigests {
     pub members_digest: u64,
     /// The digest of all data that the node owns, or `None` before the first full scan.
     pub data_digest: Option<u64>,
-    /// The number of (partition, other owner) pairs for which the other owner's copy differs from
-    /// this node's copy.
+    /// The number of partition copies on other nodes that differ from this node's copy. A partition
+    /// counts once for each owner that differs.
     pub differing_copy_count: u32,
     /// Seconds since the oldest of these differences was found.
     pub oldest_difference_age_s: Option<u64>,
@@ -107,8 +107,8 @@ pub struct DiskUsageReport {
     pub stored_bytes: u64,
 }
 
-/// The progress of copying partitions to this node (handoff). The number of remaining partitions is
-/// left out, because it can be derived from the layout.
+/// The progress of copying partitions to the reporting node (handoff). The number of remaining
+/// partitions is left out, because it can be derived from the layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HandoffReport {
     /// The total size of the objects received since the node started.

@@ -11,9 +11,9 @@ use crate::cluster::member::message::{Goodbye, GossipRecord, StatusReport};
 use ringfort_base::limits::{FIRST_CONTACT_GRACE, NODE_LOST_AFTER, RECENT_CONTACT_WINDOW};
 use ringfort_base::time::millis;
 
-/// A peer may send messages even after it was marked down. It then counts as still sending for this
-/// long after each message. The timeout is long, because a node backs off when it receives no
-/// replies.
+/// A peer may send messages even after it was marked down. The peer then counts as still sending
+/// for this long after each message. The timeout is long, because a peer that receives no replies
+/// sends less and less often.
 const DOWN_BUT_SENDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node that announced a restart may be away before it is marked down. The node must
 /// replay its journal before it responds again.
@@ -163,8 +163,8 @@ impl PeerState {
     /// Returns why the peer may still return, or `None` if it has been away long enough to count as
     /// permanently lost.
     pub fn may_return(&self, now_ms: u64) -> Option<MayReturnReason> {
-        // Use the later of the status change and the last report. Other nodes may have seen the
-        // peer after this node received that report.
+        // The last report alone could overstate the absence, because other nodes may have seen the
+        // peer since then. So use the time of the last status change if that is later.
         let last_seen_ms = self.status_since_ms.max(self.reported_at_ms.unwrap_or(0));
         let ago_ms = now_ms.saturating_sub(last_seen_ms);
         match self.status {

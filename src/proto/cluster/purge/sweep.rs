@@ -5,9 +5,9 @@
 //! objects.
 //!
 //! A *sweep* is one pass, page by page, over the due rows of one section. It skips keys that cannot
-//! be purged, so they do not block later keys. Each purge costs every member three disk syncs. So
-//! the longer a section stays busy, the longer the pause between its sweeps, and the larger the
-//! batches.
+//! be purged, so they do not block later keys. Each purge costs every member three disk syncs. To
+//! save syncs, the pause between sweeps grows while a section stays *busy*, that is, keeps having
+//! due rows. A longer pause gives larger batches.
 
 use super::PurgeEligibility;
 use crate::kv::key::IndexKey;
@@ -21,8 +21,8 @@ const SLOT_SECONDS: u64 = 600;
 const PAUSE_MS_MIN: u64 = 10_000;
 const PAUSE_MS_MAX: u64 = 600_000;
 /// Every sweep rereads the rows that cannot be purged. To limit that work, the maximum pause is
-/// raised to this much per unpurged row. All 256 partitions together then reread about 2,560 rows a
-/// second.
+/// this value times the number of unpurged rows, if that exceeds `PAUSE_MS_MAX`. All 256 partitions
+/// together then reread about 2,560 rows a second.
 const PAUSE_MS_PER_UNPURGED_ROW: u64 = 100;
 /// The maximum pause, however many rows are unpurged.
 const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
@@ -86,8 +86,8 @@ impl DueRow {
     }
 }
 
-/// The sweep schedule for one section of one partition. `now_ms` and the times in the `_ms` fields
-/// are on the monotonic clock.
+/// The sweep schedule for one section of one partition. The `now_ms` parameters and the `_ms`
+/// fields use the monotonic clock.
 #[derive(Debug)]
 pub struct Sweep {
     pub partition: PartitionId,

@@ -34,9 +34,9 @@ const LEADING_POSITIONS: usize = 3;
 
 /// The cost of a move: assigning a partition to a node that did not own it.
 const MOVE_COST: u64 = 1;
-/// The cost of assigning a node one more partition than its share. It exceeds the cost of all moves
-/// together, because there are fewer than 2^10 moves. Zone limits need no cost, because they are
-/// hard constraints.
+/// The cost of assigning a node one more partition than its share (its number of partitions
+/// according to its weight). It exceeds the cost of all moves together, because there are fewer
+/// than 2^10 moves. Zone limits need no cost, because they are hard constraints.
 const OVER_SHARE_COST: u64 = 1 << 20;
 
 /// Computes the preference lists of all partitions. Each list contains every node with a nonzero
@@ -138,8 +138,8 @@ impl ClaimInput {
         self.fill_positions(&empty_lists, len, &self.shares.apportion(len), cost)
     }
 
-    /// Orders each partition's set of owners. Each list position is shared among the nodes by
-    /// weight, and the first two owners are in distinct zones.
+    /// Orders each partition's set of owners. At each list position, a node appears in proportion
+    /// to its weight, and the first two owners are in distinct zones.
     fn order_leading_owners(&self, owner_sets: &OwnerLists) -> OwnerLists {
         let node_count = self.shares.nodes.len();
         let mut partition_counts = vec![0; node_count];
@@ -177,9 +177,9 @@ impl ClaimInput {
             .is_some_and(|list| list.iter().take(len).any(|owner| *owner == Some(node)))
     }
 
-    /// Chooses the cheapest nodes that fill all lists to `len` positions, and returns the nodes to
-    /// add to each list. `shares` holds the number of lists that each node should be in. `cost`
-    /// takes a partition and a node, and returns `None` if the node is not eligible.
+    /// Returns the nodes to add to each list so that it has `len` owners, at the lowest total cost.
+    /// `shares` holds the number of lists that each node should be in. `cost` takes a partition and
+    /// a node, and returns `None` if the node is not eligible.
     fn fill_positions(
         &self,
         lists: &OwnerLists,

@@ -40,16 +40,17 @@ pub struct Candidate {
 pub struct Layout {
     /// Rises with every change of owners or quorums.
     pub version: u64,
-    /// The version at which the last change of owners or quorums was started. Unlike `version`, it
-    /// stays the same when a transition advances to its next phase.
+    /// The version at which the last change of owners or quorums was started, for example by
+    /// committing a plan (new owners for all partitions). Unlike `version`, it stays the same when
+    /// a transition advances to its next phase.
     pub planned_version: u64,
     /// The nodes that may own partitions, according to the last committed plan.
     pub candidates: BTreeMap<NodeId, Candidate>,
     /// The zones of nodes that are no longer candidates but are still in a list.
     pub leaving_zones: BTreeMap<NodeId, String>,
     /// The highest layout version that each node has *adopted*, that is, stored durably. A node
-    /// refuses requests with an older [`Assignment::epoch`] than the partition has in the adopted
-    /// version.
+    /// refuses a request whose [`Assignment::epoch`] is below the partition's epoch in the node's
+    /// adopted layout.
     pub adopted_versions: BTreeMap<NodeId, u64>,
     pub(super) assignments: PerPartition<Assignment>,
 }
@@ -234,9 +235,9 @@ impl Assignment {
         self.lists().map(move |list| list.write_quorum(replication))
     }
 
-    /// Returns the quorums that must store a value before a read may return it. This makes reads
-    /// stable: no later read misses the value, even if its write was never acked. Each list has one
-    /// quorum, whose size is the smaller of R and W.
+    /// Returns the quorums that must store a value before a read may return it. Then no later read
+    /// misses the value, even if its write was never acked. Such reads are called *stable*. Each
+    /// list has one quorum, whose size is the smaller of R and W.
     pub fn stable_read_quorums(
         &self,
         replication: BucketReplication,
@@ -282,7 +283,8 @@ impl Assignment {
     }
 
     /// Whether the node is among the bucket's first N owners in the current or the next list. Only
-    /// such a node may assign ids to new writes, and only in the current epoch.
+    /// such a node may assign an id to a new write, and only if the write carries the current
+    /// epoch.
     pub fn is_owner(&self, node: NodeId, replication: BucketReplication) -> bool {
         self.lists()
             .any(|list| list.quorum_rule(replication).owners.contains(&node))
@@ -293,9 +295,9 @@ impl Assignment {
         epoch < self.epoch && !Mutant::AcceptAStaleEpoch.is_on()
     }
 
-    /// Whether to withhold the ack for a write from `epoch` that has just become durable. If the
-    /// epoch changed during the write's flush to disk, new owners may already have copied the
-    /// partition from this node without the write.
+    /// Whether to withhold the ack for a write that has just become durable. `epoch` is the write's
+    /// epoch. If the epoch changed during the write's flush to disk, new owners may already have
+    /// copied the partition from this node without the write.
     pub fn is_too_late_to_ack(&self, epoch: u64) -> bool {
         self.is_stale_epoch(epoch) && !Mutant::AckAfterHandoff.is_on()
     }
@@ -419,8 +421,8 @@ impl Layout {
     /// an owner, and all owners must be synced. The partition must not be in a transition, because
     /// new owners might need to copy from the node.
     ///
-    /// The result depends on the bucket, because most buckets use only a prefix of the list. In a
-    /// small cluster, every node is in every list.
+    /// Only the bucket's first N nodes in the list count as owners here. Checking the whole list
+    /// would prevent all deletion in a small cluster, where every node is in every list.
     pub fn may_delete_data(
         &self,
         node: NodeId,

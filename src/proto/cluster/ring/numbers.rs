@@ -35,7 +35,8 @@ impl From<&Definition> for ReplicationParams {
 
 impl ReplicationParams {
     /// Returns the parameters that apply to a list of `owner_count` nodes. If the list is shorter
-    /// than `n`, all its nodes are replicas, and `r` and `w` are their majority.
+    /// than `n`, all its nodes are replicas, and `r` and `w` are both set to a majority of those
+    /// nodes.
     #[must_use]
     pub fn effective(self, owner_count: usize) -> Self {
         match u8::try_from(owner_count) {

@@ -53,9 +53,10 @@ pub struct PartitionCounts {
 }
 
 impl Plan {
-    /// Plans the lists for these candidates. The plan starts from the target of each unfinished
-    /// transition (change of owners), so that such transitions are not restarted. If all candidates
-    /// have weight 0, the lists are empty and the plan cannot be committed.
+    /// Plans the lists for these candidates. If a partition is in a transition (change of owners),
+    /// planning starts from the owners that it is moving to, so that the transition is not
+    /// restarted. If all candidates have weight 0, the lists are empty and the plan cannot be
+    /// committed.
     pub fn new(layout: &Layout, candidates: BTreeMap<NodeId, Candidate>) -> Self {
         let previous_lists: Vec<_> = layout
             .assignments()

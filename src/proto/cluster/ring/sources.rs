@@ -15,9 +15,9 @@ use ringfort_base::id::NodeId;
 
 /// What a node must merge to become synced in one list of a partition.
 ///
-/// A merge counts only if its source was listed in `requirements` at that time, and the two list
-/// ids are still the same. Without this rule, a node could count a source that was not yet synced
-/// when it was merged.
+/// A merge counts only if its source was listed in `requirements` at the time of the merge, and
+/// neither `target_list_id` nor `source_list_id` has changed since. Without this rule, a node could
+/// count a source that was not yet synced when it was merged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeSources {
     /// The id of the list in which the node will become synced. A list's id is its
@@ -75,9 +75,11 @@ impl Assignment {
     ///
     /// The required number of sources depends on the list:
     /// - For the current list, one synced owner is enough. That owner has all writes that were
-    ///   acked before the list was introduced. Later acked writes are on W of the list's owners.
-    /// - For the next list, N-W+1 owners of the current list are needed. Each acked write is on W
-    ///   of the current owners, and they stored it before they adopted the transition's epoch.
+    ///   acked before the list was introduced. Later writes need no copying, because each is
+    ///   already on W of the list's owners when it is acked.
+    /// - For the next list, N-W+1 owners of the current list are needed. Each write that was acked
+    ///   before the transition is on W of the current owners, who stored it before they adopted the
+    ///   transition's epoch. Any N-W+1 owners include one of those W.
     pub fn sources(&self, node: NodeId, replications: &[BucketReplication]) -> Vec<MergeSources> {
         let is_unsynced_owner =
             |list: &&PreferenceList| list.owners.contains(&node) && !list.is_synced(node);
@@ -143,8 +145,8 @@ impl Assignment {
             let other_owners = || rule.owners.iter().copied().filter(|&owner| owner != node);
             let member_owners = || other_owners().filter(|&owner| is_member(owner));
 
-            // With one synced owner, every other owner can become synced, except for owners that
-            // are marked as lost.
+            // If at least one owner is synced, the others can become synced by merging its data.
+            // Owners that are marked as lost cannot, because they need a refill.
             let has_synced_member = member_owners().any(|owner| self.current.is_synced(owner));
             let syncable_count = member_owners()
                 .filter(|&owner| has_synced_member && !is_lost(owner))
@@ -217,8 +219,9 @@ impl Assignment {
             .copied()
             .filter(|&replication| list.quorum_rule(replication).owners.contains(&node));
         // Skip the buckets for which this node is the only owner in the current list, because they
-        // have no source. Such a bucket is newer than the list: a list becomes current only when
-        // every existing bucket can be read from it.
+        // have no source. Nothing is missed, because such a bucket was created after the list
+        // became current. An older bucket would have kept the list from becoming current until this
+        // node was synced.
         let owned_buckets = owned_buckets
             .filter(|&replication| is_next_list || list.quorum_rule(replication).owners.len() > 1);
         let requirements = owned_buckets.map(|replication| {

@@ -38,7 +38,7 @@ pub struct Margins {
 pub struct Margin {
     /// `None` if some requests already fail.
     pub tolerated_failures: Option<usize>,
-    /// The quorum with the smallest margin. In a tie, this is the quorum in the lowest partition.
+    /// The quorum with the smallest margin. In a tie, the lowest partition id wins.
     pub limiting_quorum: LimitingQuorum,
 }
 
@@ -64,8 +64,8 @@ pub struct LimitingQuorum {
 pub enum ListRole {
     /// Reads and writes use the list.
     ReadWrite,
-    /// Only writes use the list. During a change of owners, this is first the new list, and then
-    /// the old list once reads have moved.
+    /// Only writes use the list. During a change of owners, the new list has this role until reads
+    /// move to it. After that, the old list has this role.
     WriteOnly,
 }
 

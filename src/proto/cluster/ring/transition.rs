@@ -2,7 +2,7 @@
 //! of owners, the current and the next list, and writes are sent to both. Reads move to the next
 //! list once enough of its owners are *synced*, that is, hold all acknowledged (acked) writes. The
 //! current list is dropped last. Each step raises the partition's *epoch*, and a node that has
-//! adopted an epoch refuses requests from older epochs.
+//! adopted (durably stored) an epoch refuses requests from older epochs.
 //!
 //! A plan (new owners for all partitions) starts transitions, and reports from nodes advance them.
 //! An operator can force a transition when too few owners remain. The code must be deterministic,
@@ -55,8 +55,8 @@ pub enum LayoutChangeError {
 impl Layout {
     /// Commits a plan. A partition starts a transition only if its owners or quorum sizes change
     /// for some bucket. If a partition's next list does not serve reads yet, the plan replaces that
-    /// list, or cancels the transition by restoring the current owners. An error leaves the layout
-    /// unchanged.
+    /// list. If the plan names the current owners again, it cancels the transition. An error leaves
+    /// the layout unchanged.
     pub fn commit_plan(
         &mut self,
         plan: Plan,
@@ -161,9 +161,9 @@ impl Layout {
     /// layout version `adopted_version`, and is synced in `synced_lists`. A list is identified by
     /// its partition and its `since_version`.
     ///
-    /// An entry of `synced_lists` is ignored if the node had not adopted the partition's epoch. The
-    /// node may have lost its data after sending the report. It reports again after adopting the
-    /// epoch.
+    /// An entry of `synced_lists` is ignored if the node had not adopted the partition's epoch.
+    /// Such an entry may be outdated: the node may have lost its data since, which raises the
+    /// epoch. The node reports again after adopting the epoch.
     pub fn handle_sync_report(
         &mut self,
         node: NodeId,
@@ -232,8 +232,8 @@ impl Layout {
     /// synced.
     ///
     /// Raises the epochs of the node's partitions, so that writes in flight are refused. Otherwise
-    /// such a write could count the node's earlier ack, but reach the sources only after the node
-    /// has copied their data.
+    /// a write could count an ack that the node gave before it lost its data. If that write reached
+    /// the sources only after the node had copied from them, it would be acked with too few copies.
     pub fn mark_lost(&mut self, node: NodeId) {
         self.version += 1;
         self.adopted_versions.remove(&node);
@@ -254,9 +254,9 @@ impl Layout {
         }
     }
 
-    /// Raises the layout version by `version_count`, and sets all epochs to the new version. This
-    /// skips every version that an abandoned Raft log may have reached. Nodes that follow different
-    /// logs then refuse each other's requests.
+    /// Raises the layout version by `version_count`, and sets all epochs to the new version. Used
+    /// when a Raft log is abandoned, to skip every version that the old log may have reached. Nodes
+    /// that follow the old log and the new log then refuse each other's requests.
     pub fn skip_versions(&mut self, version_count: u64) {
         self.version = self.version.saturating_add(version_count);
         self.planned_version = self.version;
@@ -265,13 +265,13 @@ impl Layout {
         }
     }
 
-    /// Continues without permanently lost nodes (`--accept-loss`), which no longer count as synced.
-    /// Returns the partitions that those nodes blocked. These partitions may have lost acked
-    /// writes.
+    /// Lets the cluster continue without `gone_nodes`, which are permanently lost
+    /// (`--accept-loss`). They no longer count as synced. Returns the partitions that those nodes
+    /// blocked. These partitions may have lost acked writes.
     ///
     /// In a blocked partition, `gone_nodes` are removed from the current list, and the next owners
-    /// merge the data of all remaining owners. If that empties the current list, the next list's
-    /// owners become the current owners.
+    /// merge the data of all remaining owners. If the removal empties the current list, the next
+    /// list's owners become the current owners.
     ///
     /// If all owners in both lists are gone, the partition needs a new plan first.
     pub fn accept_loss(
@@ -527,8 +527,9 @@ impl NextList {
 
 impl PreferenceList {
     /// Whether the list can switch to `owners` without a transition. Every bucket must keep the
-    /// same owners and quorum sizes. If a bucket's N, R and W are changing, both the previous and
-    /// the latest values are checked, so that the change is not left half done.
+    /// same owners and quorum sizes. If a bucket's N, R and W are changing, this must hold under
+    /// both the previous and the latest values. Otherwise a direct switch could leave that change
+    /// half done.
     fn can_switch_directly(
         &self,
         owners: &[NodeId],
@@ -545,9 +546,9 @@ impl PreferenceList {
         !self.has_lost_owners && is_equivalent_at(self.since_version) && is_equivalent_at(version)
     }
 
-    /// Reorders the owners, and replaces the list's tail: the owners that no bucket uses yet. The
-    /// new tail counts as synced. Only a future bucket can use it, and a future bucket has no
-    /// earlier writes.
+    /// Switches to `owners`, which may only reorder the used owners and replace the tail (the
+    /// owners that no bucket uses yet). The new tail counts as synced, because only a bucket
+    /// created later can use it, and such a bucket has no earlier writes.
     fn reorder(&mut self, owners: Vec<NodeId>, replications: &[BucketReplication]) {
         self.owners = owners;
         let used_owner_count = self.used_owner_count(replications);

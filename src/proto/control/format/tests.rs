@@ -162,7 +162,7 @@ fn a_truncated_or_corrupt_state_tail_fails_to_decode() {
     })
     .unwrap();
     let can_decode = |bytes: &[u8]| postcard::from_bytes::<State>(bytes).is_ok();
-    // The encoded state has four parts: the base fields, `update`, `tasks` and `sections`. It
+    // The encoded state has four parts: the base fields, `upgrade`, `tasks` and `sections`. It
     // decodes only if it is cut at the end of a part.
     assert_eq!(
         (base_field_bytes.len()..=bytes.len())

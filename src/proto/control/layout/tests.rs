@@ -550,7 +550,7 @@ fn a_quorum_change_needs_a_transition_only_with_several_owners() {
         },
     };
     state.apply(put_bucket(3, 2, 2)).unwrap();
-    // On a single node all values of `n`, `r` and `w` behave alike, so the change needs no
+    // On a single node all values of `n`, `r` and `w` behave alike, so the change needs no layout
     // transition.
     assert_eq!(state.apply(put_bucket(3, 3, 1)), Ok(Applied::Changed));
     assert_eq!(

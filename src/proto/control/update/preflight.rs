@@ -29,8 +29,9 @@ pub enum UnsupportedUpdate {
 
 /// Checks that this release can join the cluster.
 ///
-/// The launcher is the installed program, which starts newer releases. `launcher_release` is its
-/// release, or `None` if the node runs that same release.
+/// The launcher is the originally installed program. After an upgrade, it starts the newer release.
+/// `launcher_release` is the launcher's release, or `None` if the node still runs the launcher's
+/// own program.
 pub fn check(state: &State, launcher_release: Option<&str>) -> Result<(), UnsupportedUpdate> {
     let mut members = state.current_members().map(|(_, member)| member);
     if let Some(outdated_member) = members.find(|member| !release::is_supported(&member.release)) {

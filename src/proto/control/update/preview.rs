@@ -2,8 +2,8 @@
 //! record is also called the update's *preview*, and is stored with the admin
 //! [`operations`](crate::control::operations).
 //!
-//! A paused rollout cannot serve as this record. It would replace the last rollout, which could
-//! then no longer be rolled back.
+//! A pending release is not stored as a paused rollout, because the state holds only one rollout.
+//! The previous rollout would be overwritten, and could no longer be rolled back.
 
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::control::State;

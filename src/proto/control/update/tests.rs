@@ -142,8 +142,8 @@ impl SimulatedCluster {
         match action {
             RolloutAction::Wait => {}
             RolloutAction::Fetch => machine.installed_releases.push(rollout.release.clone()),
-            // The result is ignored, because the report is refused if another machine has reported
-            // first.
+            // The result is ignored, because an `Updating` report is refused if it is not this
+            // machine's turn.
             RolloutAction::Report(progress) => {
                 machine
                     .failure_reason

@@ -1,7 +1,7 @@
 //! Encodes the token in the `Ringfort-Context` header. The token carries a causal context (the set
 //! of writes that a client has seen) from the client's read to its next write. It is opaque and
-//! authenticated, because a forged context could claim writes that have not happened yet. Those
-//! writes would later be dropped silently.
+//! authenticated, because a forged context could claim writes that have not happened yet. When
+//! those writes did happen, they would count as already replaced, and be dropped silently.
 //!
 //! ```text
 //! base64url( [version = 1][postcard context][hmac: 16 bytes over the key and the bytes before] )
@@ -23,8 +23,8 @@ const TOKEN_BYTES_MAX: usize = 12 * 1024;
 #[error("this is not a context that a read of this key returned")]
 pub struct BadContext;
 
-/// The token of a client that has read nothing. A value written with this token becomes a sibling
-/// of the existing values.
+/// The token of a client that has read nothing. A value written with this token replaces nothing,
+/// and is stored beside the existing values (as a sibling).
 const EMPTY_CONTEXT_TOKEN: &str = "none";
 
 pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> String {

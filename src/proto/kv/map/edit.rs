@@ -14,8 +14,8 @@ use crate::kv::object::Stamp;
 use crate::kv::object::apply::Refusal;
 use crate::mutant::Mutant;
 
-/// How long a reset is retained. If a network partition lasts longer, an add on the other side of
-/// the partition can restore the removed total.
+/// How long a reset is retained. If a network partition lasts longer, an add on a replica that
+/// missed the removal can restore the removed total.
 pub(super) const RESET_RETENTION_MS: u64 = 30 * 86_400_000;
 /// The maximum number of resets in one record.
 const RESETS_MAX: usize = 2000;
@@ -28,7 +28,8 @@ pub(super) struct Write<'w> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
     /// The set of writes that the client had seen when it read the record. This write removes only
-    /// values and elements from that set. With `None`, this write replaces everything.
+    /// the values and elements that those writes created. With `None`, this write replaces
+    /// everything.
     pub(super) read_context: Option<&'w Context>,
     /// The request's id, if its counter adds must be recorded for deduplication: see
     /// [`super::retries`].
@@ -67,8 +68,9 @@ impl Field {
                 (&item.content, item.total_start())
             {
                 // If this write started the total, no other replica has seen it, so no reset is
-                // needed. Drop the write's deduplication notes (`AddNote` items) instead, because
-                // the write may start another total with the same dot.
+                // needed. But drop this write's deduplication notes (`AddNote` items). A later edit
+                // of the same write may start another total with the same dot, and the notes would
+                // seem to belong to it.
                 if total_start == write.dot {
                     self.items.retain(|other| {
                         other.dot != write.dot
@@ -334,9 +336,9 @@ impl Field {
         }
     }
 
-    /// Drops the resets that exceed the limits on age, count or name length. A reset is retained as
-    /// long as the total that it refers to exists. That total survives a removal if its actor added
-    /// to it concurrently.
+    /// Drops the oldest resets until the limits on age, count and name length are met. As an
+    /// exception, a reset is retained while its total still exists. A total survives its removal if
+    /// its actor added to it concurrently.
     pub(super) fn drop_old_resets(&mut self, now: Stamp) {
         let mut reset_stamps = Vec::new();
         self.visit_items(&mut |item| {

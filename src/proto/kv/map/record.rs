@@ -40,8 +40,8 @@ pub(super) enum ItemContent {
     /// `first_write_number`. Only that actor updates the total.
     Total { first_write_number: u64, sum: i128 },
     /// Marks a total as removed. `total_start` is the total's first write. At the removal, the
-    /// total had reached `sum` with write `last_write_number`. If the actor added to the total
-    /// concurrently, only the part beyond `sum` counts.
+    /// total had reached `sum` with write `last_write_number`. If the total's actor added to it
+    /// concurrently, the total survives the merge, and `sum` is subtracted from it.
     Reset {
         total_start: Dot,
         last_write_number: u64,
@@ -150,9 +150,8 @@ impl Field {
         self.latest_item().is_some() || self.children.values().rev().any(Self::exists)
     }
 
-    /// Whether the field has this shape or does not exist. The check for `Shape::Map` has a fast
-    /// path that skips the descendants, because each edit runs it on every ancestor of the edited
-    /// field.
+    /// Whether the field has this shape or does not exist. Each edit checks every ancestor of the
+    /// edited field for `Shape::Map`. So that shape has a fast path, which skips the descendants.
     pub(super) fn allows_shape(&self, shape: Shape) -> bool {
         let is_map_or_unset = self
             .latest_item()

@@ -6,9 +6,9 @@
 //! attempt reached no quorum, the retry's replica may lack that deduplication record. Both attempts
 //! then exist as *copies* with different dots (write ids). A merge must reconcile the copies:
 //! - A counter stores only one *total* for each writer, not the individual adds. So each add with
-//!   an idempotency key also stores a *note*, [`ItemContent::AddNote`]. If a request has several notes,
-//!   only one of its adds counts. These notes are retained as long as a total includes one of the
-//!   adds.
+//!   an idempotency key also stores a *note*, [`ItemContent::AddNote`]. Several notes with the same
+//!   request id reveal copies of an add, and only one copy counts. Such notes are retained as long
+//!   as a total includes one of the copies.
 //! - A value or a set element is the same in both copies. If either replica has removed one copy,
 //!   the other copy counts as removed too.
 
@@ -26,8 +26,8 @@ use ringfort_base::{checksum, time};
 /// The maximum number of notes in one record, not counting the notes of known duplicates. It
 /// exceeds the limit on idempotency keys, because one patch may add to many counters.
 const NOTES_MAX: usize = 4 * IDEMPOTENCY_KEYS_MAX;
-/// A margin for clock skew. The timestamps of writes on two nodes may be this much closer together
-/// than the writes really were.
+/// A margin for clock skew. The difference between the timestamps of two nodes may understate the
+/// real time between their writes by this much.
 const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Derives the request id that is stored in the notes.
@@ -93,8 +93,9 @@ pub(super) struct MergeSide<'s> {
 
 impl MergeSide<'_> {
     /// Whether this side has removed `item`, which the other side holds. That is the case if this
-    /// side has seen the item or a copy of it, but no longer holds it. `held_items` are this side's
-    /// items of the same field.
+    /// side has seen the item but no longer holds it. For a value or a set element, it is enough
+    /// that this side has removed a copy of the item. `held_items` are this side's items of the
+    /// same field.
     pub(super) fn has_removed(self, item: &Item, held_items: &[Item]) -> bool {
         if Mutant::MergeRevivesAnItem.is_on() || held_items.binary_search(item).is_ok() {
             return false;
@@ -165,8 +166,8 @@ impl Field {
     }
 
     /// The amount by which the totals overcount because of duplicated adds. Normally one copy of an
-    /// add counts, and the others are excess. But if one copy has been removed, all remaining
-    /// copies are excess.
+    /// add counts, and the others are excess. But if one copy has been removed, the add itself
+    /// counts as removed, so all remaining copies are excess.
     pub(super) fn excess_from_retries(&self) -> i128 {
         let mut excess = 0;
         for notes in self.repeated_adds().values() {

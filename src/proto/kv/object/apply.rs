@@ -172,9 +172,9 @@ fn choose_stamp(old: &Object, update: &Update, new_version: NewVersion) -> Stamp
 }
 
 /// Reissues ("remints") an `lww` write as a new version with a new dot. The new timestamp exceeds
-/// both `stamp_to_beat` and the timestamp of the stored version. The stored version may come from a
-/// write that has already replaced this write. Overtaking it is still correct, because this write
-/// has not been acknowledged yet.
+/// both `stamp_to_beat` and the timestamp of the stored version. A later write may already have
+/// replaced this write in `old`. This write then wins over that later write. That is correct: this
+/// write has not been acknowledged yet, so the two are concurrent.
 pub fn remint(
     old: &Object,
     update: &Update,
@@ -214,7 +214,7 @@ pub fn remint(
 /// Whether [`remint`] may be used for an operation that was already applied, with the dot
 /// `first_dot`.
 /// - An operation with an idempotency key must not be reminted. It may have been acknowledged long
-///   ago, so a higher timestamp may belong to a later write.
+///   ago, and a remint could then overwrite a write that followed the acknowledgement.
 /// - Any other duplicate is a write that was forwarded twice, and is only seconds old. It counts as
 ///   unacknowledged as long as `old` still holds its value.
 pub fn may_remint_duplicate(old: &Object, update: &Update, first_dot: Dot) -> bool {
@@ -290,10 +290,10 @@ fn would_evict_recent_key(old: &Object, dedup_clock: DedupClock) -> bool {
             >= KEYED_OPS_MAX
 }
 
-/// The old siblings that survive the write, because the writer has not read them. Only a `siblings`
-/// bucket has any. If two replicas applied the same write, that write has two dots, and the
-/// writer's context need only cover one. Like tombstones, expired values survive until a writer's
-/// context covers them.
+/// The old siblings that survive the write, because the writer has not read them. Siblings survive
+/// only in a bucket of kind `siblings`. If two replicas applied the same earlier write, its value
+/// has two dots, and counts as read if `read_context` covers either dot. Tombstones and expired
+/// values also survive until a writer has read them.
 fn surviving_siblings(old: &Object, kind: Kind, read_context: &Context) -> Vec<Sibling> {
     match kind {
         Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
@@ -340,9 +340,9 @@ pub fn new_sibling(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibl
 }
 
 /// The context to return to the writer. If the writer has seen every remaining sibling, this is
-/// `full_context`. Otherwise it must not cover the unseen siblings. It then consists of the version
-/// vector in `read_context`, plus the dots of this write and of the siblings that the writer has
-/// read.
+/// `full_context`. Otherwise the context must not cover the unseen siblings, or the writer's next
+/// write would replace them. It then consists of the version vector in `read_context`, plus the
+/// dots of this write and of the siblings that the writer has read.
 fn context_for_client(
     siblings: &[Sibling],
     full_context: &Context,
@@ -417,8 +417,8 @@ fn updated_dedup_records(
 /// A hash of the request, which distinguishes a retry from another request with the same id.
 pub(crate) fn update_digest(update: &Update) -> u64 {
     if !update.has_idempotency_key {
-        // The operation id is random, so no client can reuse it for a different request. This saves
-        // hashing a large value.
+        // The operation id is random, so no client can reuse it for a different request. Skip the
+        // hash, which is expensive for a large value.
         return 0;
     }
     action_digest(&update.action)

@@ -86,10 +86,10 @@ fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
     let is_dropped = |dot: &&Dot| side.context.covers(**dot) && !side.has_sibling(**dot);
     let holds_a_copy = dots.iter().any(|dot| side.has_sibling(*dot));
     let has_dedup_record = |dot: &Dot| side.dedup_records.iter().any(|record| record.dot == *dot);
-    // `side` may hold one copy but have dropped another. If the dropped copy still has a
-    // deduplication record there, an earlier merge dropped it as a duplicate. If only another copy
-    // has a record, a client read the dropped copy on a different replica and replaced it. That
-    // replaces the whole operation.
+    // `side` may hold one copy but have dropped another. If `side` has a deduplication record for
+    // the dropped copy, an earlier merge merely dropped that copy as a duplicate. If `side` has a
+    // record only for another copy, then a client read the dropped copy on a different replica and
+    // overwrote it. In that case, all copies count as replaced.
     let is_replaced_elsewhere =
         |dot: &&Dot| is_dropped(dot) && !has_dedup_record(dot) && dots.iter().any(has_dedup_record);
     if holds_a_copy {
@@ -150,8 +150,8 @@ pub(super) fn has_random_id(record: &DedupRecord) -> bool {
     record.client_context.is_none()
 }
 
-/// Of the operations that `is_selected` matches, retains the records of the latest `limit`. The
-/// records of all copies of an operation are dropped together. If only one remained, `is_replaced`
+/// Keeps only the latest `limit` operations among those that `is_selected` matches. The records of
+/// all copies of an operation are dropped together. If only one record remained, `is_replaced`
 /// would wrongly conclude that the other copies were replaced on a different replica.
 pub(super) fn retain_latest(
     dedup_records: &mut Vec<DedupRecord>,

@@ -9,8 +9,9 @@ use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Content, Object, Sibling, Stamp};
 
 /// Builds an object with one sibling (concurrent value) for each `Put` in `puts`. In a `map`
-/// bucket, the value becomes the key's mergeable JSON record, and must be a valid JSON object.
-/// `actor` must never write to the key again, because its write counters are numbered from 1 here.
+/// bucket, the value becomes the key's mergeable JSON record, and must be a valid JSON object. This
+/// function numbers the writes of `actor` from 1. So `actor` must never write to the key again, or
+/// it could reuse a write id.
 pub fn build_object(
     kind: Kind,
     puts: &[Action],

@@ -163,7 +163,8 @@ fn writes_that_never_repeat_neither_add_nor_evict_deduplication_records() {
 
 #[test]
 fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
-    // With plain version vectors instead of dots, the number of siblings would grow without bound.
+    // With plain version vectors instead of dotted ones, the number of siblings would grow without
+    // bound.
     let mut object = Object::default();
     let mut contexts = [Context::new(), Context::new()];
     for round in 0..100_u64 {

@@ -4,15 +4,16 @@
 //!    other owners. A digest is the causal context of an owner's copy: the set of writes that the
 //!    copy has seen.
 //! 2. If the digests differ, the read fetches the differing objects and merges them.
-//! 3. The read answers the client once R fully synced owners have responded and the value is
-//!    *settled*, which means that no later read can miss it. An unsettled value is first written
-//!    back to the owners that lack it. If the write-back times out, the read fails.
+//! 3. The read answers the client once R owners have responded and the value is *settled*. Only
+//!    owners that have finished copying the key's partition count towards R. A value is settled if
+//!    no later read can miss it. An unsettled value is first written back to the owners that lack
+//!    it. If the write-back times out, the read fails.
 //!
 //! So a value that was read once cannot vanish, even while the key moves to new owners. During such
 //! a move, the old and the new owners each have a quorum rule. A value is settled when W owners of
-//! every rule hold it, just like an acknowledged write. Every later read and every new owner then
-//! contacts at least one holder. If R is less than W, R holders suffice. That keeps reads cheap,
-//! but an unacknowledged value may then vanish after it was read.
+//! every rule hold it, just like an acknowledged write. Every later read then contacts at least one
+//! holder, and so does every new owner that copies the key. If R is less than W, R holders suffice.
+//! That keeps reads cheap, but an unacknowledged value may then vanish after it was read.
 //!
 //! After the answer, the read stays open for a while and updates outdated owners (read repair).
 //! With [`Fanout::Quorum`], the read contacts only R owners, unless they disagree or respond too
@@ -51,7 +52,7 @@ pub enum Input {
         round: u32,
     },
     /// The owner rejected the request, because the partition's owners have changed since the read's
-    /// epoch (ownership version). The read must restart with the current quorum rules.
+    /// epoch (ownership version). The read must restart with the quorum rules of the current epoch.
     StaleEpoch,
     /// The owner cannot answer, or is known to be down.
     Refused,

@@ -4,14 +4,15 @@
 //! misses the write, it stores a *hint*: a reminder to repair that owner later.
 //!
 //! In a last-write-wins (`lww`) bucket, each owner reports which version won its merge. The winner
-//! may be an earlier, acknowledged write whose timestamp came from a fast clock. The new write must
-//! beat that winner before the client gets `ok`. So the coordinator *remints* the write: it creates
-//! a new version with a timestamp above all that a quorum reported.
+//! may be an earlier, acknowledged write whose timestamp came from a clock that was ahead. The new
+//! write must beat that winner before the client gets `ok`. So the coordinator *remints* the write:
+//! it waits for the reports of a quorum, and creates a new version with a timestamp above all of
+//! them.
 //!
 //! One remint is enough, however many clients write the key. Every earlier acknowledged write is on
-//! at least one owner of that quorum. So a timestamp that is higher still belongs to a concurrent
-//! write, which is allowed to win. A write that several owners may apply is never reminted: see
-//! [`PreWriteRead`].
+//! at least one owner of that quorum, so the reminted version beats it. Any version that beats the
+//! reminted version must therefore be a concurrent write, which is allowed to win. A write that
+//! several owners may apply is never reminted: see [`PreWriteRead`].
 //!
 //! The write is appended to the local journal first, but is sent to the other owners before the
 //! journal is synced. From then on any owner may have the write, so the answer is either `ok` or
@@ -36,9 +37,9 @@ mod tests;
 /// How long to wait for an owner once the client has been answered. After this time, a hint is
 /// stored for the owner, and the write is not resent. The time is longer than a slow disk sync.
 const HINT_AFTER_MS: u64 = 1_000;
-/// How long to wait for an owner while the client is still waiting. The time is longer than a Raft
-/// leader election. An owner whose cluster configuration is older than the coordinator's delays the
-/// write until a leader sends it the newer configuration.
+/// How long to wait for an owner while the client is still waiting. If an owner's cluster
+/// configuration is older than the coordinator's, the owner delays the write until the Raft leader
+/// sends the newer configuration. So this time must be longer than a leader election.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
 /// The quorum read that precedes an `lww` write if several owners may apply that write. This is the
@@ -48,9 +49,10 @@ pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 /// another copy is delayed. The delayed copy must not replace writes that follow the
 /// acknowledgement.
 ///
-/// So an owner creates a copy only if this read found no other copy. That proves that the read
-/// began before the acknowledgement. The copy's timestamp is the read's start time, raised just
-/// enough to beat the version that the read found. The copy is never reminted.
+/// So an owner creates a copy only if this read found no other copy. The read would have found an
+/// acknowledged copy, so it must have begun before any acknowledgement. The copy's timestamp is the
+/// read's start time, raised just enough to beat the version that the read found. The copy is never
+/// reminted.
 #[derive(Debug, Clone, Copy)]
 pub struct PreWriteRead {
     /// When the read began, by the wall clock that the cluster's nodes share.
@@ -366,7 +368,7 @@ impl Write {
     }
 
     /// Restarts under the rules of a newer epoch. Only this node's acknowledgement still counts,
-    /// because another owner's disk loss may have caused the new epoch.
+    /// because the new epoch may mean that another owner has lost its disk, and the write with it.
     ///
     /// `object` must be the current local object. An object from an earlier epoch may contain
     /// deleted values whose tombstones have since been purged (`proto::cluster::purge`).
@@ -427,7 +429,8 @@ impl Write {
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if now_ms >= self.owner_deadline_ms() {
             for owner in self.pending_owners.clone() {
-                // The local journal does not time out here while the client is still waiting.
+                // While the client is waiting, keep waiting for this node's own journal, until
+                // `deadline_ms`.
                 if owner != self.local_node || self.has_responded {
                     self.give_up_on(owner);
                     self.pending_owners

@@ -5,8 +5,8 @@
 //! ```text
 //! siblings = [promised ballot] [accepted ballot] [the value, if any] [the outbox]…
 //! ```
-//! Each ballot is stored as a tombstone. The expiry field of the accepted ballot is reused for
-//! [`CellState::dedup_dropped_through`]. This layout has three effects:
+//! Each ballot is stored as a tombstone. The accepted ballot's tombstone reuses its `expires_ms`
+//! field to store [`CellState::dedup_dropped_through`]. This layout has three effects:
 //! - The object's fingerprint, by which replicas compare their copies, covers both ballots.
 //! - The object's highest timestamp is at least the timestamp of the promised ballot.
 //! - The object's ETag depends only on the value.
@@ -89,8 +89,8 @@ pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
     )
 }
 
-/// Whether an object is a cell. Only a cell has both siblings and an empty causal context. In any
-/// other object, the context covers the siblings.
+/// Whether an object is a cell. A cell has siblings although its causal context (set of seen
+/// writes) is empty. In any other object, the context covers the siblings.
 pub fn is_cell(object: &Object) -> bool {
     let is_ballot = |sibling: &Sibling| sibling.content == Content::Tombstone;
     object.context == Context::new()
@@ -171,8 +171,8 @@ pub fn value_to_object(value: Sibling) -> Object {
     }
 }
 
-/// The causal context (set of seen writes) by which a watch, a subscription to changes, detects
-/// that the key has changed. `None` if the key was never written.
+/// The causal context (set of seen writes) that a watch compares to detect a change of the key. A
+/// watch is a client's subscription to changes. `None` if the key was never written.
 ///
 /// For a value, the context is the same as from [`value_to_object`]. So a new promise or a failed
 /// conditional write is not reported as a change. For a deletion, the context holds the deletion's
@@ -217,7 +217,8 @@ pub fn merge(a: &Object, b: &Object) -> Object {
 /// must exceed.
 ///
 /// `highest_purged_stamp` is the highest timestamp of any cell that was purged from the partition.
-/// It acts as a promise, because another owner may still hold its copy of a purged cell.
+/// It acts as a promise: `ballot` must exceed it. Another owner may still hold a copy of a purged
+/// cell, and that copy would win over a lower ballot.
 pub fn promise(
     stored_cell: Option<&Object>,
     ballot: Ballot,

@@ -3,15 +3,16 @@
 //! (`docs/internals/adr/0040-queues-and-outboxes.md`).
 //!
 //! The outbox is part of the key's *cell*, the state that the replicas agree on through Paxos. The
-//! simpler designs are wrong. If a replica logged a version on accepting it, sinks could deliver
-//! writes that Paxos never chooses. If the version were only logged after the client's response, a
-//! crash could lose it.
+//! two simpler designs would not work. If a replica logged a version on accepting it, sinks could
+//! deliver writes that Paxos never chooses. If the version were only logged after the client's
+//! response, a crash could lose it.
 //!
 //! 1. A write appends its version to the outbox, if the proposer knows of a sink on the bucket.
 //! 2. When Paxos has chosen the write, the writing node answers the client, logs the version, and
 //!    proposes a [`Trim`].
 //! 3. If a version stays in a replica's outbox for too long, that replica logs the version and
-//!    proposes the trim. It logs the outbox that a majority has chosen, never its local copy.
+//!    proposes the trim. It first reads the outbox through Paxos, because its local copy may never
+//!    have been chosen.
 
 use serde::{Deserialize, Serialize};
 
@@ -99,8 +100,8 @@ impl Outbox {
     }
 
     /// Removes the logged versions. `newest_sink` is the newest sink that the proposer knows now.
-    /// The trim is ignored if that sink is newer than `trim.newest_sink`, because the logged
-    /// versions may not reach it.
+    /// The trim is ignored if that sink is newer than `trim.newest_sink`, because the versions were
+    /// logged before the new sink was known, and may not reach it.
     pub(crate) fn trim(&mut self, trim: &Trim, newest_sink: Option<SinkId>) {
         if trim.newest_sink >= newest_sink {
             self.0.retain(|version| {

@@ -415,8 +415,8 @@ fn clock_disagreement_neither_expires_a_job_nor_ends_its_lease() {
     );
 
     // The clocks disagree by a year. The wrong clock is behind in the first case, and ahead in the
-    // second. By the clock that is ahead, the job has expired, so it must not start in the second
-    // case.
+    // second. In the second case the job has expired according to the wrong clock, so it must not
+    // start.
     for (now_ms, should_start) in [(0, true), (YEAR_MS, false)] {
         let mut row = initial_row.clone();
         row.advance_to_cluster_time(ClusterTime {

@@ -15,7 +15,7 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 
-/// How many keys one call of `read_page` verifies. Their chunks amount to about 1 MiB.
+/// How many keys `ChunkCheck::read_page` verifies in one call. Their chunks amount to about 1 MiB.
 const KEYS_PER_PAGE: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -19,8 +19,8 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 
-/// The size of a page: the bytes that one step of a collection processes. Pages are small because
-/// writes to the index block while a page is appended.
+/// The bytes that one step of a collection processes, called a *page*. Pages are small, because
+/// other writes to the index must wait while a step appends its objects to a chunk file.
 const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 /// The fixed cost of visiting a key, in bytes, as counted towards [`PAGE_BYTES`].
 const KEY_COST_BYTES: u64 = 1024;

@@ -32,8 +32,8 @@ use ringfort_base::id::BucketId;
 /// The first byte of a pointer. It distinguishes a pointer from an object, which starts with its
 /// format version.
 const POINTER_TAG: u8 = 0xb1;
-/// The size at which a new file is started. Files are kept small, because deleting a file first
-/// needs free space for a copy of its live objects.
+/// The size at which a new file is started. Files are kept small, because garbage collection needs
+/// free space to copy a file's live objects before it can delete the file.
 const FILE_ROTATION_BYTES: u64 = 32 * 1024 * 1024;
 /// If more files than this are unsynced, the index requests a flush, which syncs them. The limit
 /// exists because each unsynced file holds a file descriptor.
@@ -293,8 +293,8 @@ impl Appender {
         let end_offset = pointer.offset + pointer.object_bytes();
         file.size_bytes.store(end_offset, Ordering::Release);
 
-        // Start the writeback of each completed range. For dirty pages, that is the only effect of
-        // `DontNeed`.
+        // Once a range of `WRITEBACK_BYTES` is full, ask the kernel to start writing it to disk. On
+        // dirty pages, `DontNeed` starts the writeback and does not evict them.
         let range_start = pointer.offset / WRITEBACK_BYTES * WRITEBACK_BYTES;
         if end_offset >= range_start + WRITEBACK_BYTES {
             let _best_effort = fadvise(

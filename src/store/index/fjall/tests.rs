@@ -172,7 +172,8 @@ fn a_manifest_with_any_bit_flipped_is_refused() {
     }
     for byte_index in 0..current_file.len() {
         // Bytes 8 to 23 of the file `current` are the manifest's checksum. One flipped bit there is
-        // tolerated, because damage to the manifest itself would change many bits of its hash.
+        // tolerated: the manifest must be intact, because damage to it would change many bits of
+        // its hash.
         let is_checksum_byte = (8..24).contains(&byte_index);
         assert!(
             (0..8)
@@ -186,8 +187,8 @@ fn a_manifest_with_any_bit_flipped_is_refused() {
 #[test]
 fn flush_wait_ends_even_if_a_compaction_drops_the_newest_removal() {
     let (_temp_dir, index) = create_index();
-    // Every fourth table triggers a compaction. That compaction drops the tombstone long before
-    // `poll_for_flush` polls again.
+    // Every fourth table triggers a compaction. That compaction drops the tombstone (the newest
+    // change) long before `poll_for_flush` polls again. The wait must still end.
     for _ in 0..5 {
         let changes = [Some(&b"1"[..]), None].map(|object| IndexChange { key: b"a", object });
         index.apply(&changes).unwrap();

@@ -105,7 +105,7 @@ struct Simulation {
     /// `tests/run --long unit` checks all of them.
     generated_image_count: usize,
     checked_image_count: usize,
-    /// The numbers of the syncs that made a group durable, as counted by
+    /// The ordinal number of each sync that made a group durable, as counted by
     /// [`MemoryDisk::sync_count`].
     group_sync_numbers: Vec<u64>,
 }

@@ -283,8 +283,8 @@ fn assert_recovers_exactly(disk: &MemoryDisk, acked: &Records) {
 
 #[test]
 fn partially_written_group_is_refused_and_never_recovered() {
-    // The record ends in zeros, and the preallocated segment is zero-filled too. So a partial write
-    // could look complete.
+    // The record ends in zeros, and the preallocated segment is zero-filled too. So a write that
+    // stops within the record's trailing zeros could look complete.
     let zero_tailed_record = [[7; 100].as_slice(), &[0; 700]].concat();
     let mut refusal_count = 0;
     for free_bytes in 0.. {
@@ -308,7 +308,8 @@ fn partially_written_group_is_refused_and_never_recovered() {
         );
         assert_recovers_exactly(&disk, &acked);
         disk.set_faults(Faults::default());
-        // The 3000-byte record does not fit, and is written to the next segment.
+        // The 3000-byte record does not fit into the current segment, and is written to the next
+        // segment.
         for record in [vec![2; 10], vec![3; 3000]] {
             commit(&mut log, std::slice::from_ref(&record));
             acked.push(record);

@@ -156,12 +156,12 @@ impl TestJournal {
 
     fn flip_every_byte(&self) {
         let last_segment = format::segment_name(4);
-        // The offset of the last group. If that is an idle mark, it is 64 bytes long.
+        // The offset of the last group. That group may be an idle mark, which takes 64 bytes.
         let last_group_offset = self.used_bytes(&last_segment)
             - format::group_bytes(body_bytes(self.groups.last().unwrap()));
         for (name, len) in self.files() {
-            // Headers are 8-byte aligned. An odd stride therefore hits every header field
-            // eventually.
+            // Headers are 8-byte aligned. The stride is odd, so it lands on different offsets in
+            // different headers, and eventually hits every header field.
             for offset in (0..len).step_by(rounds(23, 1)) {
                 let bit_indexes = if offset % 16 == 0 {
                     0..8

@@ -17,8 +17,8 @@ use crate::disk::{Disk, DiskFile};
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// The most unsynced writes that the journal ever has. Asserting this limit bounds the number of
-/// power-cut images.
+/// The maximum number of writes that the journal may leave unsynced at once. Asserting this limit
+/// bounds the number of power-cut images.
 const UNSYNCED_WRITES_MAX: usize = 3;
 
 /// A copy-on-write byte buffer.
@@ -84,8 +84,8 @@ pub struct Faults {
     pub write_bytes_max: Option<usize>,
     /// Creating or growing a file fails.
     pub is_full: bool,
-    /// Simulates a copy-on-write file system with this many free bytes. Every write uses them up,
-    /// even an overwrite.
+    /// Simulates a copy-on-write file system with this many free bytes. Every write consumes free
+    /// bytes, even an overwrite.
     pub free_bytes: Option<usize>,
     /// Syncs of temporary files (`.new`) fail.
     pub fails_temporary_syncs: bool,

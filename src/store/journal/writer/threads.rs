@@ -27,8 +27,8 @@ use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::alarm::detect::sync_bucket;
 
 /// The longest time that the writer delays a group to gather more records. A larger group amortizes
-/// the sync. With 20 records or more, we measured that the sync costs less per write than handling
-/// the request.
+/// the sync. In a measurement with groups of 20 or more records, a record's share of the sync cost
+/// less than handling its request.
 const GATHER_DELAY_MAX: Duration = Duration::from_micros(1500);
 
 /// At or above this write rate, new segments are zeroed in larger pieces ([`FillMethod::Folios`]).
@@ -110,7 +110,8 @@ fn prepare_segments<D: Disk>(
 ) {
     while let Ok(((disk, tag, number, size), fill_method)) = requests.recv() {
         let prepared = log::prepare_segment_with(&*disk, tag, number, size, fill_method)
-            // The writer retries when it needs the segment, and reports a failure to its clients.
+            // Only log the error. The writer creates the segment itself when it needs it, and
+            // reports a second failure to its clients.
             .inspect_err(|error| tracing::warn!(%error, segment = number, "the next journal segment is not prepared"))
             .ok();
 
@@ -131,8 +132,8 @@ struct Writer<D: Disk, L: CommitListener> {
     last_requested_segment: u64,
     write_volume: WriteVolume,
     /// Whether the last idle mark (an empty group, see [`Log::append_idle_mark`]) failed for lack
-    /// of disk space. If so, it is not retried until another group is committed. Each retry would
-    /// try to create a segment, and briefly use up all free space.
+    /// of disk space. If so, the mark is not retried until another group is committed. Each retry
+    /// would try to create a segment, and briefly use up all free space.
     idle_mark_lacked_space: bool,
     /// The earliest time for the next idle mark.
     next_idle_mark_at: Instant,
@@ -179,8 +180,8 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
             self.request_next_segment();
             let action = self.next_action();
 
-            // Every action counts as busy time. Any action can hang on the disk and block all
-            // writes.
+            // Every action counts as busy time, because any action can hang on the disk and block
+            // all writes.
             self.shared
                 .stats
                 .busy_since_ms
@@ -204,7 +205,8 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
     }
 
     fn adopt_prepared_segment(&mut self, segment: Segment<D::File>) {
-        // Discard the segment if the writer has meanwhile created it itself.
+        // Use the segment only if the log still needs it. The writer may have created the same
+        // segment in the meantime.
         if self
             .log
             .next_segment_to_prepare()
@@ -359,7 +361,8 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
         self.log.remove_segments(unneeded_segments)
     }
 
-    /// Publishes the needed segments and the last durable group. Call it before acking the group.
+    /// Publishes the range of segments needed to reopen the journal, and the number of the last
+    /// durable group. Call this before acking the group.
     fn publish_group(&self) {
         self.shared
             .needed_segments
@@ -432,8 +435,9 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
         Ok(())
     }
 
-    /// Advances the durable sequence once all pauses have ended. The final check and the update
-    /// happen under the queue's lock, so no new pause can begin between them.
+    /// Waits until every pause (see `Journal::pause`) has ended, then publishes the sequence number
+    /// of the last durable record. The final check and the update happen under the queue's lock, so
+    /// no new pause can begin between them.
     fn publish_durable_sequence(&self) {
         let mut queue = self.shared.lock();
         while let Some(&(_, deadline)) = queue.pauses.first() {

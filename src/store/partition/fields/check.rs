@@ -4,8 +4,8 @@
 //! every reader of a row also reads the object.
 //!
 //! The scrub reads a snapshot. If an object has changed since, its row may wrongly appear to be
-//! missing. So the indexer rechecks such keys. It runs on the thread that applies writes, and
-//! cannot race with them.
+//! missing. So the indexer, which writes the rows, rechecks every key whose row seems to be
+//! missing. The indexer runs on the thread that applies writes, so it cannot race with them.
 
 use ringfort_base::id::PartitionId;
 use ringfort_proto::kv::index;

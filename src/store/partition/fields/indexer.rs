@@ -3,9 +3,10 @@
 //! the object's key. The indexer runs on the thread that writes the main index (the tree of
 //! objects), so an index build never races with a write.
 //!
-//! Each checkpoint makes rows durable together with their objects. After a crash, the journal
-//! replay rewrites the rows of all later objects. If a value was replaced just before the crash,
-//! its stale row may remain. Such a row costs a query one read, but never appears in a result.
+//! Each checkpoint makes rows durable together with their objects. After a crash, the replay of the
+//! journal (write-ahead log) rewrites the rows of all objects written since the checkpoint. If a
+//! value was replaced just before the crash, the old value's row may remain. Such a row costs a
+//! query one read, but never appears in a result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -52,8 +53,8 @@ pub(crate) struct Indexer {
     indexes_by_bucket: BTreeMap<BucketId, Vec<(u64, index::Index)>>,
     /// The id of the index being built, and the last key that the build has processed.
     build_cursor: Option<(u64, Vec<u8>)>,
-    /// The (index id, partition) pairs whose build hit a damaged object, and is postponed until
-    /// `retry_at`.
+    /// The (index id, partition) pairs whose build hit a damaged object. These builds are postponed
+    /// until `retry_at`.
     postponed_builds: BTreeSet<(u64, PartitionId)>,
     /// The row key at which the sweep resumes. The sweep deletes the rows of removed indexes.
     sweep_cursor: Option<Vec<u8>>,
@@ -143,8 +144,8 @@ impl Indexer {
         *self.shared.build_progress.lock() = build_progress;
     }
 
-    /// Removes the tree durably. The tree is no longer updated, so it must not be reopened after a
-    /// restart.
+    /// Closes and removes the tree. The removal must be durable: the tree misses all later writes,
+    /// so a restart must not find it again.
     fn discard_tree(&mut self) -> Result<(), IndexError> {
         self.set_build_progress(BuildProgress::new());
         *self.shared.tree.write() = None;
@@ -237,8 +238,8 @@ impl Indexer {
             return 0;
         };
 
-        // An unreadable old version leaves stale rows. They are harmless, because a query also
-        // reads the object of each row that it finds.
+        // If the old version is unreadable, its rows cannot be computed, and so are not removed.
+        // Stale rows are harmless, because a query also reads the object of each row that it finds.
         let old_bytes = main_index.get(change.key).ok().flatten();
         let [old_object, new_object] =
             [old_bytes.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
@@ -253,8 +254,8 @@ impl Indexer {
             let removed_rows = old_positions
                 .difference(&new_positions)
                 .map(|position| (position, None));
-            // In a replay, the main index may be ahead of this tree, so unchanged rows are written
-            // too.
+            // In a replay, the main index may already hold the new object while this tree lacks its
+            // rows. So write even the rows that appear unchanged.
             let added_positions = new_positions
                 .iter()
                 .filter(|position| is_replay || !old_positions.contains(*position));
@@ -377,7 +378,7 @@ impl Indexer {
         keys: &[IndexKey],
     ) -> Result<(), IndexError> {
         for key in keys {
-            // The scrub reports an unreadable object itself.
+            // Skip an absent or unreadable object. The scrub reports unreadable objects.
             let Ok(Some(encoded_object)) = main_index.get_shared(key.as_bytes()) else {
                 continue;
             };
@@ -535,8 +536,8 @@ impl Indexer {
         Ok(())
     }
 
-    /// Runs one step of the sweep: deletes a page of a removed index's rows, or skips past a live
-    /// index.
+    /// Runs one step of the sweep: deletes a page of a removed index's rows, or skips the rows of
+    /// an index that still exists.
     fn sweep_step(&mut self) -> Result<(), IndexError> {
         let Some(scan_start) = self.sweep_cursor.take() else {
             return Ok(());

@@ -3,8 +3,8 @@
 //! partition has two sections (key ranges): one for deleted objects and one for expiring objects.
 //!
 //! The due index is a separate LSM tree, created when the first row is written. The main index must
-//! not wait for this tree's flushes. So unflushed rows are saved in the file `summaries`, together
-//! with the partition summaries (Merkle trees).
+//! not wait for this tree's flushes. To survive a crash, unflushed rows are therefore saved in the
+//! file `summaries`, together with the partition summaries (Merkle trees).
 //!
 //! ```text
 //! key   = partition u8 · section u8 · Unix seconds u64 big-endian · index key without partition
@@ -61,9 +61,9 @@ impl DueChanges {
         } else if let Some(row) = new_row
             && row.due_second <= row.section.last_due_second(WallTime::now().as_millis())
         {
-            // The row is unchanged and already due, so this write may have aborted a purge of the
-            // key. Add the row again. That rewinds the next purge sweep to this row, which retries
-            // the purge.
+            // The row is unchanged and already due. A purge of the key may have been under way, and
+            // this write may have aborted it. Add the row again, so that the next purge sweep goes
+            // back to this row and retries.
             self.0.push((row, true));
         }
     }
@@ -293,7 +293,8 @@ impl DueIndex {
     }
 
     pub(super) fn remove(&self) -> Result<(), IndexError> {
-        // Closing the tree waits for its compactor, so the lock is released first.
+        // Drop the tree only after releasing the lock, because closing the tree waits for its
+        // compactor.
         let tree = self.tree.lock().take();
         drop(tree);
         *self.unflushed.lock() = UnflushedChanges::default();
@@ -317,7 +318,8 @@ impl DueIndex {
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// Returns up to `limit` rows that are due by `until_second`, starting at `from` and staying in
-    /// its partition and section. The following row is included too, if there is one.
+    /// its partition and section. One extra row is appended if the section has more: the first row
+    /// that is not due or exceeds `limit`.
     pub fn due_rows(
         &self,
         from: &DueRow,
@@ -333,8 +335,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Returns the object that `row` refers to, or `None` if the object no longer matches the row.
-    /// Also deletes the row if no object in the main index matches it. That can happen after the
-    /// disk has lost the object.
+    /// If the object in the main index does not match either, the row is stale and is deleted. A
+    /// stale row can remain after the disk has lost the object.
     pub fn due_object(&self, row: &DueRow) -> Result<Option<Arc<Object>>, StoreError> {
         let matches_row = |eligibility: Option<PurgeEligibility>| {
             eligibility.is_some_and(|eligibility| DueRow::new(&row.key, eligibility) == *row)

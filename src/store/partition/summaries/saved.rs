@@ -27,7 +27,7 @@ pub(super) struct SavedSummaries<'a> {
     /// summaries.
     pub next_journal_group: u64,
     /// The sequence number of the index's newest change when the file was saved. See
-    /// [`crate::index::Index::last_change_sequence`].
+    /// [`crate::index::Index::last_seqno`].
     pub last_change_sequence: Option<u64>,
     /// The reclaimable bytes in the main index.
     pub main_index_garbage_bytes: u64,

@@ -3,9 +3,9 @@
 //! compared with the incrementally maintained summary, or replaces a missing summary. The caller
 //! chooses the partition and the pace.
 //!
-//! The scrub also narrows the partition's gaps (key ranges that may be lost). A gap is unverified
-//! until the scrub has done so. The field (secondary) indexes are checked too, for each object's
-//! rows.
+//! The scrub also narrows the partition's gaps (key ranges that may be lost). A gap is called
+//! unverified until it has been narrowed. Finally, the scrub checks that the field (secondary)
+//! indexes have the rows for each object.
 //!
 //! A write to a key that was already scanned is applied to the partial summary. The scrub therefore
 //! holds no snapshot between pages, and can resume after a restart.
@@ -99,7 +99,7 @@ pub enum ScrubOutcome {
 
 #[derive(Default)]
 struct Page {
-    /// One insertion delta for each intact object.
+    /// One delta per intact object, as if the object had just been inserted.
     object_deltas: Vec<KeyDelta>,
     /// The keys of damaged objects.
     damaged_keys: Vec<Vec<u8>>,
@@ -162,8 +162,8 @@ impl Summaries {
         gaps: &Gaps,
         bucket_exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<ScrubOutcome, IndexError> {
-        // A write that finds damage resets the scan. If that happened while this page was read,
-        // discard the page. The next page restarts the partition.
+        // The scan may have been reset while this page was read, for example by a write that found
+        // a damaged object. If so, discard the page. The next page starts the partition over.
         let Some(mut scan) = writer.scrub_scan.take() else {
             return Ok(ScrubOutcome::Unfinished);
         };
@@ -274,7 +274,8 @@ impl<I: Index> Shared<I> {
             on_object,
         );
 
-        // Keep the summary after an error: it records what the damaged LSM table held.
+        // After an error, reset the scan but keep the maintained summary. That summary still covers
+        // the objects in the damaged LSM table, so it later shows which keys were lost.
         let page = page.inspect_err(|error| {
             self.damage.record(partition, &error.clone().into());
             self.summaries.writer.lock().scrub_scan = None;

@@ -40,7 +40,8 @@ const OWNER: StoreOwner = StoreOwner {
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns 60 keys of one partition, spread over ten buckets. A summary stores Merkle leaves for
-/// fewer than ten buckets, so the tests cover buckets with and without leaves.
+/// only a limited number of buckets. Ten is above that limit, so the tests cover buckets with and
+/// without leaves.
 fn keys() -> Vec<IndexKey> {
     let key = |n: u32| {
         IndexKey::new(
@@ -429,8 +430,8 @@ fn possibly_stale_or_damaged_summaries_are_rebuilt() {
             2 => fs::write(&summaries_path, "damaged").unwrap(),
             3 => fs::remove_dir_all(dir.join("index/db/due")).unwrap(),
             _ => {
-                // Simulate an old release that does not maintain summaries. It starts, and is
-                // killed before its first checkpoint.
+                // Simulate a run of an old release that does not maintain summaries. That release
+                // writes its startup record, and is killed before its first checkpoint.
                 let disk = Arc::new(FsDisk::new(dir.join("journal")));
                 let (mut log, _) =
                     recovery::open(disk, SEGMENT_SIZES, None, &mut |_, _| Ok(())).unwrap();

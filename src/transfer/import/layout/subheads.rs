@@ -10,7 +10,7 @@ use crate::import::text::content_error;
 const SUBHEADING_ROWS_MAX: usize = 4;
 /// The minimum number of data rows that are needed to classify a column as numeric.
 const DATA_ROWS_MIN: usize = 3;
-/// The lower-case labels that mark a row of units. They appear in its first column.
+/// A row of units has one of these labels in its first field. Case is ignored.
 const UNIT_LABELS: [&str; 6] = ["unit", "units", "einheit", "einheiten", "unité", "unités"];
 
 #[derive(Debug, Clone, Default)]
@@ -26,8 +26,8 @@ fn is_text(field: &str) -> bool {
 }
 
 impl Subheadings {
-    /// Finds the subheadings in `sample_rows`, whose first row is the header. If the header was
-    /// detected automatically, fails when a later row may be the real header.
+    /// Finds the subheadings in `sample_rows`, whose first row is the header. Fails if the header
+    /// was detected automatically and a later row may be the real header.
     pub(super) fn find(
         sample_rows: &[SampleRow],
         is_header_auto_detected: bool,

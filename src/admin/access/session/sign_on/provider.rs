@@ -441,9 +441,9 @@ impl Provider {
         })
     }
 
-    /// Fetches claims from the user info endpoint. The ID token may lack them: in the authorization
-    /// code flow, the standard assigns most claims to this endpoint (OpenID Connect Core, 5.4).
-    /// Returns `None` if the provider has no such endpoint.
+    /// Fetches claims from the user info endpoint. In the authorization code flow, most claims come
+    /// from this endpoint and may be missing from the ID token (OpenID Connect Core, 5.4). Returns
+    /// `None` if the provider has no such endpoint.
     async fn fetch_user_info(
         &self,
         tokens: &Tokens,

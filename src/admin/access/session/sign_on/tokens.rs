@@ -1,6 +1,7 @@
 //! Parses and verifies the ID tokens of an OpenID provider. The crate `openidconnect` refuses a
-//! token if any standard claim has an unusual type. To tolerate such tokens, this file checks the
-//! signature itself. It then passes the crate a copy of the token with only the essential claims.
+//! token if any standard claim has an unusual type. To tolerate such tokens, this file passes the
+//! crate a copy with only the essential claims. The signature does not match that copy, so this
+//! file checks the signature of the original itself.
 
 use std::time::Duration;
 

@@ -47,7 +47,8 @@ impl FlowNetwork {
     }
 
     /// Sends one unit along a source-to-sink path, if every edge of the path has zero cost and
-    /// remaining capacity. This leaves less work for [`send_max_flow`](Self::send_max_flow).
+    /// remaining capacity. `path` holds edge indexes. Sending such units in advance leaves less
+    /// work for [`send_max_flow`](Self::send_max_flow).
     pub(super) fn try_send_zero_cost(&mut self, path: &[usize]) {
         if path
             .iter()

@@ -3,8 +3,8 @@
 //!
 //! Each position in a partition's list of owners is a *seat*. Webster's method of apportionment
 //! assigns the seats to nodes one by one, by weight. With this method, adding a node only takes
-//! seats from the other nodes, and removing a node only gives seats to them. Seats never shift
-//! between the other nodes.
+//! seats from the other nodes, and removing a node only gives seats to them. In both cases, no seat
+//! moves from one unchanged node to another.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -102,8 +102,8 @@ impl Shares {
                 (min * PARTITIONS)
                     .saturating_sub(seats_by_zone.get(zone).copied().unwrap_or_default())
             };
-            // A zone is owed seats until it reaches its minimum. Once all remaining seats are owed,
-            // only such zones get seats.
+            // `seats_owed` is the number of seats that a zone lacks to reach its minimum. Once the
+            // minimums need all remaining seats, only zones below their minimum get seats.
             let are_all_seats_owed =
                 (0..seats_by_zone.len()).map(seats_owed).sum::<usize>() >= seats_left;
             let may_take_seat = |node: usize, zone: usize| {

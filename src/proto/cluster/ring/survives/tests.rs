@@ -68,7 +68,8 @@ fn the_margin_is_the_number_of_owners_beyond_the_larger_quorum() {
         tolerated_failures(strict_margins(&layout_with_owners(&[1]), &ALL_NODES, &[])),
         (Some(0), Some(0))
     );
-    // With two of three owners in one zone, any machine may fail, but no whole zone.
+    // With two of three owners in one zone, the layout tolerates the failure of any one machine,
+    // but not the failure of that zone.
     assert_eq!(
         tolerated_failures(strict_margins(
             &layout_with_owners(&[1, 4, 2]),

@@ -69,7 +69,8 @@ struct Node {
     merged_sources: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
     /// The ids of the owner lists in which the node is synced, that is, holds all acked writes.
     synced_list_ids: BTreeSet<u64>,
-    /// Whether the node has lost its data. It answers no request until it has copied the data back.
+    /// Whether the node has lost its data and is copying it back (a refill). It answers no request
+    /// during the refill.
     is_refilling: bool,
 }
 
@@ -370,8 +371,9 @@ impl World {
         if !is_refilling {
             merged_sources.insert(node);
         }
-        // With W = 1, the other owners cannot prove that they hold every acked write. But such a
-        // bucket was created after the wipe, so nothing was lost. The model acts as an operator who
+        // A refill cannot meet the requirement of a bucket with W = 1, because the wiped node could
+        // have held the only copy of an acked write. But `maybe_wipe` skips such nodes, so the
+        // bucket was created after the wipe and nothing was lost. The model acts as an operator who
         // knows this, and ends the refill once all other owners are merged.
         let ControlState { layout, buckets } = &self.control_log[log_index];
         let mut all_owners = buckets.iter().flat_map(|replication| {

@@ -167,8 +167,8 @@ fn the_write_is_resent_to_an_owner_that_acked_in_an_older_epoch() {
     write.handle(NodeId(3), ACK, 1);
     write.handle(NodeId(2), Input::StaleEpoch, 1);
     let _refresh_effects = drain_effects(&mut write);
-    // Owner 3 may have lost its disk, which would also start a new epoch (ownership version). So
-    // its earlier ack no longer counts.
+    // A new epoch (ownership version) can mean that an owner has lost its disk. So the earlier ack
+    // of owner 3 no longer counts.
     write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 2);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
     write.handle(NodeId(1), ACK, 3);
@@ -206,8 +206,8 @@ fn an_owner_in_a_newer_epoch_gets_a_hint_unless_the_write_is_resent() {
     write.handle(NodeId(1), ACK, 2);
     write.handle(NodeId(2), ACK, 2);
     assert_eq!(drain_effects(&mut write), [hint_for(3), ok_answer(&[1, 2])]);
-    // The new rules arrive after the client has been answered, so the write is not resent. For the
-    // next write below, they arrive before the answer, so that write is resent to owner 3.
+    // First write: the new rules arrive after the client has been answered, so nothing is resent.
+    // Second write: they arrive before the answer, so the write is resent to owner 3.
     write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(drain_effects(&mut write), []);
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
