@@ -388,9 +388,9 @@ pub fn routes(bytes: &[u8]) {
         .map(|(_, rule)| rule.target(&request_path));
 }
 
-/// Feeds the bytes to the fast-path parser for simple HTTP requests. If the parser accepts a
-/// request, it must remove that request from the front of the buffer. It must leave all other bytes
-/// for hyper, the full HTTP parser.
+/// Feeds the bytes to the fast-path parser for simple HTTP requests. The parser must remove an
+/// accepted request from the front of the buffer. It must leave all other bytes for hyper, the full
+/// HTTP parser.
 pub fn simple_request(bytes: &[u8]) {
     let mut buffer = bytes.into();
     let is_accepted = simple::take_request(&mut buffer).is_some();
@@ -398,8 +398,8 @@ pub fn simple_request(bytes: &[u8]) {
 }
 
 /// Decodes the bytes as node-to-node frames, once for an untrusted peer and once for a trusted
-/// peer. The result must be the same whether the bytes arrive at once or one by one. Each frame
-/// must re-encode to its original bytes. Memory use must be bounded by the number of bytes
+/// peer. The decoded frames must be the same whether the bytes arrive at once or one by one. Each
+/// frame must re-encode to its original bytes. Memory use must be bounded by the number of bytes
 /// received.
 pub fn frame(bytes: &[u8]) {
     for is_trusted in [false, true] {
@@ -444,7 +444,7 @@ pub fn frame(bytes: &[u8]) {
 
 /// Feeds the bytes to the HTTP/1 framing checker, which guards against request smuggling. The
 /// checker rejects a request by overwriting one byte of the stream. It must overwrite at most one
-/// byte. The result must be the same whether the bytes arrive at once or one by one.
+/// byte, and the same number whether the bytes arrive at once or one by one.
 pub fn framing(bytes: &[u8]) {
     let mut inspected_at_once = bytes.to_vec();
     let mut inspected_bytewise = bytes.to_vec();
@@ -465,8 +465,8 @@ pub fn framing(bytes: &[u8]) {
         count_changed_bytes(&inspected_at_once) <= 1
             && count_changed_bytes(&inspected_bytewise) <= 1
     );
-    // The checker overwrites a byte with NUL, which goes uncounted if that byte was already NUL. So
-    // the two counts are compared only for input without NULs.
+    // The checker overwrites with NUL, so overwriting a byte that was already NUL is not counted as
+    // a change. The two counts are therefore compared only for input without NULs.
     assert!(
         bytes.contains(&0)
             || count_changed_bytes(&inspected_at_once) == count_changed_bytes(&inspected_bytewise)

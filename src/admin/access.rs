@@ -150,8 +150,8 @@ impl Access {
         rights: Rights,
         ttl_ms: Option<u64>,
     ) -> Result<(u64, Redacted<String>), NodeError> {
-        // Check the name here, not in the Raft state machine. Old log entries may hold numeric
-        // names, and the state machine must still accept them on replay.
+        // Check the name here, not in the Raft state machine. Old log entries may create tokens
+        // with numeric names, and the state machine must still accept those entries on replay.
         if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
             let reason = "a token's name is more than a number, as each token has a number too";
             return Err(NodeError::Control(Refused::BadName(reason.to_owned())));

@@ -274,9 +274,9 @@ impl UpgradeService {
         Ok(self.view())
     }
 
-    /// Marks a verified release as pending, by writing an audit entry. Does not start its rollout.
-    /// An operator starts the rollout with `ringfort update resume`. Records nothing if this
-    /// release is already being rolled out.
+    /// Marks a verified release as pending: its rollout waits until an operator runs
+    /// `ringfort update resume`. The pending release is recorded by submitting an audit entry.
+    /// Nothing is recorded if this release is already being rolled out.
     pub async fn hold_for_confirmation(
         &self,
         caller: &Caller,
@@ -419,9 +419,9 @@ impl UpgradeService {
     /// Verifies the received file and moves it into its slot. The inner result is the release's
     /// version, or the reason why the file is refused.
     ///
-    /// `offered_file` is the size and digest of a file that is about to be offered to the cluster
-    /// for a rollout. It is `None` for a file that was copied from a peer, whose rollout has
-    /// already begun.
+    /// `offered_file` is the file's size and digest if the file is about to be proposed for a new
+    /// rollout. It is `None` if the file was copied from a peer for a rollout that has already
+    /// begun.
     async fn unpack_into_slot(
         &self,
         expected_release: Option<String>,

@@ -40,8 +40,8 @@ use ringfort_runtime::error::NodeError;
 const TOKEN_PARAM: Param = Param::from_pattern("/v1/tokens/{id}");
 const USER_PARAM: Param = Param::from_pattern("/v1/users/{name}");
 
-/// Matches an area, which is a part of the data that a token can be limited to: `BUCKET`,
-/// `BUCKET/KEY_PREFIX`, `document:NAME` or `sink:NAME`.
+/// Matches one of a token's areas. An area is a part of the data that the token may access:
+/// `BUCKET`, `BUCKET/KEY_PREFIX`, `document:NAME` or `sink:NAME`.
 const TOKEN_AREA_PATTERN: &str =
     "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
 

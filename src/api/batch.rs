@@ -332,9 +332,8 @@ pub async fn run_batch(
         ops.len()
     });
 
-    // Give each operation its own idempotency key: the request's idempotency key plus the
-    // operation's index. With a shared one, a second write to the same key would look like a retry
-    // of the first.
+    // Derive a separate idempotency key for each operation by appending its index. Otherwise, if
+    // the batch wrote one value twice, the second write would look like a retry of the first.
     let idempotency_key_of = |index: usize| {
         request_idempotency_key
             .as_ref()
@@ -508,13 +507,13 @@ async fn read(
     }
 }
 
-/// The most concurrent reads in one batch from a caller with a resource quota (`Caller::share`),
-/// such as a device. [`ResponseBudget`] alone cannot bound the memory of reads: each read buffers
-/// its value from several replicas before the budget is charged.
+/// The maximum number of concurrent reads in one batch. It applies only to callers with a resource
+/// quota (`Caller::share`), such as devices. [`ResponseBudget`] alone cannot bound their memory
+/// use, because each read buffers its value from several replicas before the budget is charged.
 const DEVICE_CONCURRENT_READS_MAX: usize = 8;
 
-/// Limits the total size of the values in one response. A caller may also have a share, which is a
-/// per-caller quota of the node's resources. The values then count against that share too.
+/// Limits the total size of the values in one response. If the caller has a resource quota, the
+/// values also count against that quota, through `share_permit`.
 struct ResponseBudget {
     limit_bytes: usize,
     remaining_bytes: usize,
@@ -522,7 +521,7 @@ struct ResponseBudget {
 }
 
 impl ResponseBudget {
-    /// Deducts `bytes` from the budget. Fails if the budget or the caller's share is too small.
+    /// Deducts `bytes` from the budget. Fails if the budget or the caller's quota is too small.
     fn charge(&mut self, bytes: usize) -> Result<(), Problem> {
         let Some(remaining_bytes) = self.remaining_bytes.checked_sub(bytes) else {
             let detail = format!(

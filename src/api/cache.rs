@@ -1,7 +1,7 @@
 //! `/v1/cache` stores computed results. The keys from which a result was computed are its source
 //! keys. A result stays valid until a source key changes. On a cache miss, one caller gets a
-//! ticket, which is a time-limited right to compute and store the result. The other callers wait
-//! for that result.
+//! ticket: a lease that allows it to compute and store the result. The other callers wait for that
+//! result.
 
 use std::time::Duration;
 
@@ -196,9 +196,10 @@ async fn read(
         return Ok(immediate_response);
     };
 
-    // The node limits its concurrent requests with admission slots, and `long_poll::respond`
-    // releases the slot before waiting. A request from the app holds no slot, so it can wait right
-    // here. Cap its wait, so that the wait ends before the app's handler times out.
+    // A request from the app waits inline, with a cap so that the wait ends before the app's
+    // handler times out. Any other request holds an admission slot, one of the node's limited
+    // permits for concurrent requests. It waits through `long_poll::respond`, which releases the
+    // slot first.
     if caller.is_app() {
         let lookup = node
             .cache

@@ -86,8 +86,8 @@ fn value_response(
 
 /// Long-polls one key for `GET /v1/kv/{bucket}/{key}`. `is_wait_required` is true if the client
 /// sent `?wait=`. It is false if the client sent only the `Prefer` header, which a server may
-/// ignore. Watching the key can fail, for example if too many buckets are watched. The request then
-/// fails if the wait is required, and returns without waiting if not.
+/// ignore. The flag matters if the key cannot be watched, for example because too many buckets are
+/// watched already. A required wait then fails, while an optional wait is skipped.
 pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,

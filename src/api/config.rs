@@ -115,7 +115,8 @@ pub async fn ca_certificates(State(node): State<Node>) -> Response {
 }
 
 /// Returns only the newest CA certificate, even while two CAs are trusted. This route exists
-/// because some trust stores import only the first certificate of a file.
+/// because some trust stores import only the first certificate of a file, and would miss the second
+/// CA in `GET /v1/ca`.
 async fn newest_ca_certificate(State(node): State<Node>) -> Result<Response, Problem> {
     let pem = node.trust.newest_certificate().await?;
     Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response())

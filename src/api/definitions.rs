@@ -68,8 +68,8 @@ impl<'a> NamedDefinition<'a> {
     /// retried.
     ///
     /// `change` must submit its Raft commands with the `Caller` that it receives. That `Caller`
-    /// carries the state on which the conditions were checked. The commands are rejected if a
-    /// conflicting update has been applied since then.
+    /// records the version of the cluster state on which the conditions were checked. The commands
+    /// are rejected if a conflicting update has been applied since that version.
     pub(crate) async fn write_if_conditions_hold<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,

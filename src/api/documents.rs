@@ -3,7 +3,8 @@
 //! [`crate::routing`] reuses these handlers for `/v1/routes`.
 //!
 //! A version is "staged" until it takes effect. It is then "effective" ("in force" in messages).
-//! The "seal" is a timestamp: up to that time, the history of all documents is immutable.
+//! The document history up to a certain timestamp is immutable. `/v1/seal/reset` resets that
+//! timestamp after a clock error.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -338,8 +339,9 @@ pub(crate) async fn read_version(
 }
 
 /// Parses the options of a write or a removal. `?from=` is the time at which the change takes
-/// effect. `If-Match` is the base version, which is the version that the client expects to replace.
-/// `If-None-Match: *` requires that no version exists, and is represented as base version 0.
+/// effect. `If-Match` names the version that the client expects to replace, and becomes
+/// `base_version`. `If-None-Match: *` requires that no version exists, and becomes a `base_version`
+/// of 0.
 fn parse_version_options(query: &Query, headers: &HeaderMap) -> Result<VersionOptions, Problem> {
     let bad_condition = || {
         Problem::bad_request(

@@ -77,8 +77,8 @@ pub async fn stream_events(
 
     let permit = node.permits.acquire_event_stream(&caller)?;
     let last_event_id = headers.get("last-event-id").map(|header| {
-        // Replace a malformed id with an id that no event has. The client then gets a `missed`
-        // event, which reports a gap in the stream.
+        // Replace a malformed id with one that matches no event. The client then gets a `missed`
+        // event, which tells it that the stream may have a gap.
         let unknown_id = EventId {
             node: node.cluster.identity.node,
             incarnation: 0,

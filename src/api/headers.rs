@@ -57,8 +57,9 @@ pub(crate) fn scoped_idempotency_key(
     headers: &HeaderMap,
     caller: Option<&Caller>,
 ) -> Result<Option<Vec<u8>>, Problem> {
-    // The access middleware (`http::gate`) inserts the caller into the request's extensions. So
-    // `caller` is always set. It is an `Option` only because `Extensions::get` returns an `Option`.
+    // In practice `caller` is always set, because the access middleware (`http::gate`) stores it in
+    // the request's extensions. It is an `Option` only so that handlers can pass the result of
+    // `Extensions::get` directly.
     let (Some(key), Some(caller)) = (headers.get(&IDEMPOTENCY_KEY), caller) else {
         return Ok(None);
     };

@@ -1,8 +1,9 @@
-//! The hub is a separate cluster, run by the vendor who supplies this installation. The local
-//! cluster periodically "checks in": it sends the hub a status summary. The `/v1/hub` routes show
-//! the state of check-ins. The vendor can request a support bundle (a diagnostic archive), and
-//! these routes accept or decline such a request. The routes also install the vendor's "offers",
-//! which are Ringfort releases and app packages.
+//! The `/v1/hub` routes manage the contact with the hub, a separate cluster that the vendor of this
+//! installation runs. The local cluster periodically sends the hub a status summary (a check-in).
+//!
+//! The routes show the state of check-ins. They accept or decline the vendor's requests for a
+//! support bundle (a diagnostic archive). They also verify and install the Ringfort releases and
+//! app packages that the vendor offers.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};

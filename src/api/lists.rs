@@ -81,8 +81,9 @@ pub struct ListRow {
     /// The shortest remaining time to live among the key's values. Present only with `values=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
-    // `value` is not deserialized, because serde cannot read raw JSON through `flatten`. A Rust
-    // client that needs the value parses the same row again as an `EncodedValue`.
+    // Deserialization skips `value`, because serde cannot read a `RawValue` inside a flattened
+    // struct. A Rust client that needs the value parses the row's JSON a second time, as an
+    // `EncodedValue`.
     #[serde(flatten, skip_deserializing)]
     pub value: Option<EncodedValue>,
     /// The key's values, if it has several concurrent values.

@@ -1,7 +1,7 @@
-//! These routes show how well the cluster serves its clients. They report its overall health (the
-//! "verdict"), the counts of successful and failed requests ("outcomes"), the load, the refused
-//! requests and the availability. This module also serves the MIB file that defines Ringfort's SNMP
-//! notifications.
+//! These routes show how well the cluster serves its clients. They report its overall health
+//! (`/v1/verdict`), the counts of successful and failed requests (`/v1/outcomes`), the load, the
+//! refused requests and the availability. This module also serves the MIB file that defines
+//! Ringfort's SNMP notifications.
 
 use axum::extract::State;
 use axum::{Extension, Json};

@@ -248,9 +248,9 @@ fn response_object(generator: &mut SchemaGenerator, description: &str, content: 
     json!({ "description": description, "content": content })
 }
 
-/// The schema of one server-sent event. The OpenAPI document uses this schema for the whole
-/// response body, because OpenAPI 3.1 cannot describe the items of a stream (later versions have
-/// `itemSchema`).
+/// The schema of one server-sent event. It is declared as the schema of the whole response body,
+/// because OpenAPI 3.1 has no way to describe a stream of items. Later OpenAPI versions have
+/// `itemSchema` for that.
 fn event_schema() -> Value {
     json!({
         "type": "object",

@@ -1,5 +1,5 @@
-//! `/v1/presence` tracks which ids are online ("present"). An id typically names a device. It stays
-//! present until it is removed, or until its TTL expires without a renewal.
+//! `/v1/presence` tracks which clients, typically devices, are online. Each client is identified by
+//! an id. An id stays present until it is removed, or until its TTL expires without a renewal.
 
 use axum::body::Body;
 use axum::extract::State;

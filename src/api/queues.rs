@@ -1,12 +1,12 @@
-//! `/v1/queue` serves job queues. Producers enqueue ("put") jobs, and workers run them. The routes
-//! for operators are in the child module [`orders`].
+//! `/v1/queue` serves job queues. Producers enqueue jobs (`put_job`), and workers run them. The
+//! routes for operators are in the child module [`orders`].
 //!
-//! A worker leases ("takes") a job and receives a receipt, which identifies the lease. The worker
-//! sends the receipt back when it reports the result.
+//! A worker leases a job (`take_jobs`) and receives a receipt, which identifies the lease. The
+//! worker sends the receipt back when it reports the result.
 //!
 //! A group is a sequence of jobs that run in order. An access token can be limited to some groups.
-//! The access middleware cannot enforce that limit: it sees only the path, and the group is in the
-//! query or in the receipt. Each handler therefore checks the group itself.
+//! The access middleware cannot enforce that limit, because it does not know the request's group,
+//! which is in the query or in the receipt. Each handler therefore checks the group itself.
 
 pub mod orders;
 
@@ -408,8 +408,8 @@ async fn put_job(
             .await?;
     }
 
-    // The app (the JavaScript code that runs inside the cluster) may enqueue a job while it runs
-    // another job. The request then has a `JobRun` extension with the state of the running job.
+    // The deployed JavaScript app may send this request while it runs another job. The request then
+    // has a `JobRun` extension with the state of that running job.
     let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
     let response = node
         .queues

@@ -1,10 +1,10 @@
-//! `/v1/register` serves registers. A register is a bucket of ids, such as device ids. Each id
-//! works like a lock: it has at most one holder at a time. Each id also has a saved state.
+//! `/v1/register` serves registers. A register is a bucket of locks. Each lock is identified by an
+//! id, such as a device id. It has at most one holder at a time, and stores a state that only the
+//! holder may save.
 //!
-//! A holder is a program (an external process). It acquires ("takes") an id and receives a fencing
-//! token ("fence"), which it must send whenever it saves the id's state. A save with a stale
-//! fencing token is rejected. The rejected body is stored as a "refused state", which an operator
-//! can inspect.
+//! A holder is an external process (a program). It acquires the lock (`take_id`) and receives a
+//! fencing token (`fence`), which it must send with each save. A save with a stale fencing token is
+//! refused. The refused state is stored separately, so that an operator can inspect it.
 
 use axum::body::Body;
 use axum::extract::{Request, State};

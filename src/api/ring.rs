@@ -43,9 +43,10 @@ const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            // This route shows sizes and digests, but never a value. It therefore needs the scope
-            // `observe` and no read access. An operator can thus locate a replica without access to
-            // the data. Conversely, read access alone does not reveal which nodes store a key.
+            // This route shows sizes and digests, but never a value. So it requires the scope
+            // `observe` instead of read access. An operator can then locate a replica without
+            // access to the data, and a client with only read access cannot learn which nodes store
+            // a key.
             Route::get(
                 LOCATE_KEY_PATH,
                 Need::Observe,

@@ -1,6 +1,5 @@
 //! `/v1/routes` manages the routing table. Each rule of the table maps a path to a redirect or to a
-//! key in a bucket. The table applies to requests whose path starts with `/d/`, which is the prefix
-//! for client devices.
+//! key in a bucket. The table applies only to paths that start with `/d/` (for "devices").
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
@@ -275,9 +274,9 @@ async fn read_from_bucket(
         .await?
         .ok_or_else(value::no_such_key_error)?;
 
-    // A new routing table may point this path at another key, and clients must then not reuse their
-    // cached copy. The values of two keys can have the same ETag, so hash the bucket and the key
-    // into the ETag too.
+    // Hash the bucket and the key into the ETag. A new routing table may point this path at another
+    // key, whose value could have the same plain ETag. A client would then wrongly reuse its cached
+    // copy.
     let value_etag = value.object.etag(value.now_ms);
     let hash = checksum::sha256_16(&[
         value_etag.as_bytes(),

@@ -1,6 +1,6 @@
 //! `/v1/shared` is a diagnostic report on the state that the nodes of a cluster share. For each
-//! item of that state, it shows the kind, the size in entries and bytes, and the features that
-//! depend on the item.
+//! component of that state, it shows the consistency mechanism, the size in entries and bytes, and
+//! the features that depend on the component.
 
 use axum::Json;
 use axum::extract::State;

@@ -276,8 +276,8 @@ async fn read_id_list_body<T: DeserializeOwned>(
     body::from_json(&payload.bytes)
 }
 
-/// A request body must select events in exactly one way, for example by ids or by a time range.
-/// Builds the error for a body that does not. `choices` lists the allowed ways in the message.
+/// Builds the error for a request body that does not select events in exactly one way, such as by
+/// ids or by a time range. `choices` is the text that lists the allowed ways.
 fn invalid_selection_error(choices: &str) -> Problem {
     Problem::unprocessable(
         "bad_document",

@@ -106,7 +106,7 @@ pub struct SourceApproval {
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sources> {
-    // Include only the latest run of each source (`runs_max` is 1).
+    // The first argument limits each view to the source's latest run.
     Json(Sources {
         sources: node.sources.views(1, may_define(&caller)),
     })

@@ -192,9 +192,9 @@ pub(crate) fn program_routes() -> Routes {
                 "Send a program's heartbeat",
                 program_heartbeat,
             )
-            // `CheckedByHandler` also admits tokens that are limited to some buckets. Such tokens
-            // need this route: a program must have a session to lock ids in a `register` bucket,
-            // and its token may be limited to that bucket.
+            // Use `CheckedByHandler`, so that the access middleware admits tokens that are limited
+            // to some buckets. A program's token may be limited to one `register` bucket (a bucket
+            // of locks). To acquire a lock there, the program needs a session from this route.
             .accessing(AccessedData::CheckedByHandler)
             .described(describe_program_heartbeat),
         ],

@@ -250,9 +250,9 @@ pub(crate) fn is_executable(content_type: &str) -> bool {
         return false;
     }
 
-    // The content type may be a comma-separated list, of which a browser uses the last type. So
-    // check every item. After the first item, skip those without a slash. They can be pieces of a
-    // quoted parameter, as in `video/webm; codecs="vp8, vorbis"`.
+    // The content type may be a comma-separated list, and a browser then uses the last type. So
+    // checking only the first item is not enough. Skip later items that have no slash, because they
+    // can be pieces of a quoted parameter, as in `video/webm; codecs="vp8, vorbis"`.
     let mut items = content_type.split(',');
     items
         .next()

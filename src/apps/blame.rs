@@ -62,8 +62,8 @@ impl DependencyFailure {
         }
 
         // A 404 is outside the app's control only if the whole bucket is missing. An app can access
-        // only the buckets in its manifest, and its deployment created those. So an admin must have
-        // removed the bucket, for example to restore it from a backup.
+        // only the buckets in its manifest, and its deployment created those. So a missing bucket
+        // must have been removed by an admin, for example to restore it from a backup.
         let problem = serde_json::from_slice::<Problem>(response.body());
         if status == 404
             && !problem

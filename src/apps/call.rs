@@ -105,7 +105,7 @@ pub enum CallError {
     /// An earlier call from this device exceeded a limit; see [`DEVICE_BAN_DURATION`].
     DeviceBanned,
     Refused(Box<NodeError>),
-    /// The app's code threw an error or exceeded a limit. The text may contain device data.
+    /// The app's code threw an error or exceeded a limit. The text may contain user data.
     CodeFailed(String),
     /// A request that the app's code sent to Ringfort or to an external server failed with this
     /// status, and the app did not catch the error.
@@ -119,8 +119,8 @@ pub enum CallError {
     ///   must run again after a consistent read.
     RetryNeeded,
     /// An object's method failed while it ran speculatively, on the local replica of the object's
-    /// state. That replica may be stale. The failure counts only once the caller has confirmed that
-    /// the replica was up to date.
+    /// state. That replica may be stale. The failure is logged and counted only after the code that
+    /// queued the call has confirmed that the replica was up to date.
     SpeculativeFailure(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,
@@ -147,7 +147,7 @@ pub struct UnconfirmedFailure {
 }
 
 impl UnconfirmedFailure {
-    /// Passes this failure to the waiting caller, as [`CallError::SpeculativeFailure`].
+    /// Passes this failure to the code that queued the call, as [`CallError::SpeculativeFailure`].
     pub(crate) fn send_to_caller(mut self) {
         let reply_sender = std::mem::replace(&mut self.call.reply_sender, oneshot::channel().0);
         let _ignored_if_caller_left =
@@ -165,7 +165,8 @@ pub(crate) type CallOutcome = Result<Response<Bytes>, CallError>;
 
 pub(crate) struct Call {
     pub(crate) work: Work,
-    /// A number that identifies the calling device or, for a timer, the stored object.
+    /// A number that identifies the caller, such as a device or a visitor. For a timer, it
+    /// identifies the stored object.
     pub(crate) sender_id: Option<u64>,
     pub(crate) queued_at: Instant,
     pub(crate) reply_sender: oneshot::Sender<CallOutcome>,

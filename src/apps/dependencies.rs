@@ -115,9 +115,8 @@ impl ResourceUses {
             .cloned()
     }
 
-    /// Returns all (dependent, dependency) pairs. They come from the recorded uses, from the
-    /// manifest and from `export_names`. In `export_names`, only the methods of stored objects
-    /// (`Class.method`) are considered.
+    /// Returns all (dependent, dependency) pairs. They come from three inputs: the recorded uses,
+    /// the manifest, and the methods of stored objects (`Class.method`) among `export_names`.
     pub(crate) fn all_dependencies<'m>(
         &self,
         manifest: &Manifest,

@@ -1,7 +1,7 @@
 //! Deploys a package, which holds the manifest and the JavaScript code of one version of the app. A
-//! deployment has four idempotent phases. It computes a plan, and copies the package to every node
-//! (staging). It then creates the resources that the manifest declares, with one command ("step")
-//! per change. Finally, a single Raft command activates the package.
+//! deployment has four idempotent phases. First it computes a plan. Second, it copies the package
+//! to every node (staging). Third, it creates the resources that the manifest declares, with one
+//! command ("step") per change. Finally, a single Raft command activates the package.
 //!
 //! A stored object is a persistent instance of one of the app's classes.
 
@@ -104,8 +104,8 @@ pub struct ApplyOptions {
 }
 
 /// The timeout for fetching a package from the peer that computed its plan. It suffices for the
-/// largest package at 5 Mbit/s. The drawback is that a newly unresponsive peer delays a deployment
-/// by this long.
+/// largest package at 5 Mbit/s. All peers are queried, so a peer that has just become unresponsive
+/// delays a deployment by this long.
 const PACKAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Deployments {
@@ -436,8 +436,9 @@ impl Deployments {
     }
 
     /// Returns a bucket that could lose data when the app runs after a restore. Such a bucket is
-    /// replicated to a second cluster, where its values may be newer than the backup. The restored
-    /// objects could overwrite those values.
+    /// replicated to a second cluster, which may hold values newer than the backup. The app's
+    /// stored objects resume from their older, restored state, so their writes could overwrite
+    /// those values.
     pub fn bucket_at_risk_of_overwrite(&self) -> Option<String> {
         let state = self.control.state();
         let link_terms = &state.site_link()?.terms;
@@ -448,8 +449,8 @@ impl Deployments {
             .cloned()
     }
 
-    /// Records the output buckets that differ between the active package and `next_package`. An
-    /// output bucket is one that stored objects may write to.
+    /// Records, in `writable_buckets`, each output bucket that only one of the active package and
+    /// `next_package` has. An output bucket is one that stored objects may write to.
     ///
     /// An object first commits such a write together with its own state, and delivers it to the
     /// bucket later. By then, another version of the app may be active. Writes to a recorded bucket
@@ -520,9 +521,9 @@ impl Deployments {
             .ok()
             .and_then(Option::as_deref);
         let rolled_back_package = match state.sections.rolled_back_package {
-            // The plan detects an admin's changes by comparing the resources with the package that
-            // last defined them. After a rollback that is the rolled-back package, because a
-            // rollback does not undo resource definitions. If that package is unreadable, its
+            // Planning detects an admin's changes by comparing the resources with the package that
+            // last defined them. A rollback does not undo resource definitions, so after a rollback
+            // the comparison needs the rolled-back package. If that package is unreadable, its
             // definitions look like an admin's changes, and the plan lists each of them.
             Some(id) => self.open_without_trust_check(id).await.ok(),
             None => None,

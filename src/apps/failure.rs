@@ -1,5 +1,5 @@
 //! Formats a failure of the app or of its engine process (the child process that runs its
-//! JavaScript). The app's log gets the full text. A crash report gets a text with all device data
+//! JavaScript). The app's log gets the full text. A crash report gets a copy with all user data
 //! redacted.
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ pub(crate) enum EngineFailure {
     /// A call of the app's code failed.
     Call(Cause, ThrownError),
     /// The engine process failed. The description comes from the node and not from the app, so it
-    /// contains no device data.
+    /// contains no user data.
     Process(String),
     /// Like `Process`, but a signal terminated the process. The process sent a copy of its native
     /// stack before it exited.
@@ -30,15 +30,15 @@ pub(crate) enum EngineFailure {
     Killed(String),
 }
 
-/// A copy of an engine process's native stack. It may hold device data, so a crash report may
-/// include only its function names.
+/// A copy of an engine process's native stack. It may hold user data, so a crash report may include
+/// only its function names.
 #[derive(Debug, Clone)]
 pub struct NativeStack {
     pub snapshot: Snapshot,
     pub memory: Bytes,
 }
 
-/// A description of a failure. It contains no device data, so it may be sent to the app's vendor.
+/// A description of a failure. It contains no user data, so it may be sent to the app's vendor.
 pub struct RedactedFailure {
     pub app_version: String,
     pub reason: String,
@@ -102,10 +102,9 @@ impl EngineFailure {
             .map(location_of)
             .collect();
 
-        // The prelude (Ringfort's own JavaScript in the engine) validates the new state and the
-        // pending writes after a method of one of the app's persistent objects has returned. The
-        // stack of a validation error therefore has no frames of the app. Compare the prelude's
-        // frames in that case.
+        // If the stack has no frames of the app, group by the frames of the prelude (Ringfort's own
+        // JavaScript). That happens when the prelude rejects a stored object's new state or writes,
+        // because it validates them after the app's method has returned.
         let prelude_frames = thrown
             .stack
             .lines()
@@ -225,7 +224,7 @@ impl EngineFailure {
     }
 
     /// Redacts the failure and the log for a crash report. Only strings that are literals in the
-    /// app's code stay readable, because they cannot hold device data. Call this on a blocking
+    /// app's code stay readable, because they cannot hold user data. Call this on a blocking
     /// thread: it searches the whole code for each string.
     pub(crate) fn redact(&self, package: &Package, log_entries: &[LogEntry]) -> RedactedFailure {
         let source = package.source.as_ref();

@@ -314,9 +314,9 @@ impl Host {
             .map_err(|_full| CallError::Busy)?;
 
         // The token's hash is added to idempotency keys, to keep the keys of different tokens
-        // apart. Omit the hash while the cluster's data format level is below 4. Such a cluster may
-        // have older nodes that do not add the hash, and a retry must get the same key on every
-        // node.
+        // apart. A retry must get the same key on every node, but older releases do not add the
+        // hash. So omit it while the cluster may have such nodes, which is below data format level
+        // 4.
         let token_hash = match caller.token_identity() {
             Some(token_hash) if self.control.state().level() >= FormatLevel::FOUR => {
                 Some(token_hash)
@@ -496,8 +496,8 @@ impl Host {
         };
 
         // Keep serving the static files of the versions that are already loaded, for browser tabs
-        // that are still open. Only `running_pages` has the files of a rolled-back version, because
-        // the cluster's state no longer lists that version.
+        // that are still open. Take them from `running_pages`, which also has the files of a
+        // rolled-back version. The cluster's state no longer lists such a version.
         let running_pages = self.running_app.borrow().pages.clone();
         let loaded_files = running_pages.iter().flat_map(|pages| {
             [&pages.current_files]
@@ -568,7 +568,8 @@ impl Host {
         }
 
         // A single faulty device must not cause a rollback. So if all failures on this node come
-        // from one device, also count the devices that have called the other nodes.
+        // from one device, ask the other nodes which devices have called them, and decide again
+        // with the combined counts.
         if rollback_counts.iter().any(CallCounts::blames_one_device) {
             if state.active_app_version()?.deployed_ms.abs_diff(now_ms)
                 < SINGLE_DEVICE_ROLLBACK_DELAY_MS
@@ -738,9 +739,9 @@ pub(crate) enum StartError {
     Load(#[from] LoadError),
 }
 
-/// The background worker that switches this node to each newly deployed version. The worker's
-/// state, `checked_settings`, holds the settings from the last check of the running package's
-/// signature.
+/// The background worker that switches this node to each newly deployed version. It also verifies
+/// the running package's signature again whenever the node's settings change. `checked_settings`
+/// holds the settings that the worker saw last.
 impl Worker<Option<Arc<Settings>>> for Host {
     const NAME: &str = "app";
     const STOP: Stop = Stop::CancelAfterLastRequest;

@@ -69,10 +69,10 @@ pub const CALL_BYTES_MAX: usize = 128 << 10;
 const ONCE_KEY_BYTES_MAX: usize = 512;
 /// The maximum number of calls that may wait for one object.
 const WAITING_CALLS_MAX: usize = 256;
-/// The number of permits for the calls that originate at this node; forwarded calls take none. Each
-/// call takes one permit, plus one for every [`BYTES_PER_PERMIT`] of its argument. The count is
-/// half of a peer connection's limit on in-flight requests. The other half stays free for the Paxos
-/// messages that commit the calls.
+/// The number of permits for the calls that originate at this node. Calls forwarded by other nodes
+/// take none. Each call takes one permit, plus one for every [`BYTES_PER_PERMIT`] of its argument.
+/// The calls can thus use at most half of a peer connection's limit on in-flight requests. The
+/// other half stays free for the Paxos messages that commit them.
 const CALL_PERMIT_COUNT: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
 /// The maximum number of turns that run concurrently. Each turn holds its object's row in memory.
@@ -101,8 +101,8 @@ pub struct Objects {
     call_queues: Mutex<BTreeMap<IndexKey, Arc<queue::CallQueue>>>,
     call_permits: Semaphore,
     turn_slots: Semaphore,
-    /// Limits the number of waiting or running calls from visitors. Other callers thus keep most of
-    /// the `turn_slots` and most of each object's queue.
+    /// Limits the number of waiting or running calls from visitors, so that most of the
+    /// `turn_slots` and most of each object's queue stay available to other callers.
     visitor_call_slots: Arc<Semaphore>,
     /// Like `call_permits` (see [`CALL_PERMIT_COUNT`]), but for the calls of visitors.
     visitor_call_permits: Semaphore,
@@ -244,11 +244,11 @@ impl Objects {
         });
         let mut response = self.route_call(&key, &call).await;
 
-        // An object with undelivered puts refuses calls, which can deadlock. The puts may be
-        // waiting for room in the calling job's queue, but the job cannot finish and free that room
-        // until its call succeeds. In that case, retry with `calling_job` set, which makes the
-        // object accept the call. The retry runs on this node, because a forwarded call cannot
-        // carry the job.
+        // Avoid a deadlock between a queued job and the object that it calls. The object refuses
+        // calls while it has undelivered puts. Those puts may be waiting for room in the job's
+        // queue, and the job frees that room only after its call succeeds. In that case, retry with
+        // `calling_job` set, which makes the object accept the call. The retry runs on this node,
+        // because a forwarded call cannot include `calling_job`.
         if let (Err(ObjectError::Refused(Refusal::PutsUndelivered(_))), Some(calling_job)) =
             (&response, calling_job)
             && Box::pin(self.job_queues.may_block_puts(&calling_job))
@@ -277,8 +277,9 @@ impl Objects {
         else {
             return None;
         };
-        // A key that identifies a queued job gets no scope. A retry of the job may come from
-        // another worker, and its argument may contain another timestamp.
+        // A key that identifies a queued job gets no scope, because it must also match a retry of
+        // that job. The retry may come from another worker, and its argument may differ, for
+        // example in a timestamp.
         let identifies_job = calling_job.is_some_and(|calling_job| {
             !caller.is_app() || once_key.contains(&calling_job.id.to_string())
         });
@@ -309,10 +310,10 @@ impl Objects {
                 let mut key_parts =
                     vec![class.clone(), id.clone(), method.clone(), once_key.clone()];
                 // The job saves each call's result under `key_parts`, and replays the result if the
-                // call is repeated. Add the argument to `key_parts`, so that a call that reuses
-                // `once` with another argument finds no saved result. That call reaches the object,
-                // which refuses it. Exception: a `once` that contains the job's id is valid for any
-                // argument.
+                // call is repeated. A call that reuses `once_key` with another argument must not
+                // get that result: it must reach the object, which refuses it. So add the argument
+                // to `key_parts`. The exception is a `once_key` that contains the job's id, which
+                // is valid for any argument.
                 if !once_key.contains(&job_run.job.id.to_string()) {
                     key_parts.extend(argument.clone());
                 }

@@ -118,8 +118,9 @@ impl Pages {
             };
         }
 
-        // A navigation falls back to an index page, and any other request to a file of an earlier
-        // version. The fallback is public only if both the requested path and the file are public.
+        // The path has no file. For a navigation, fall back to an index page. For any other
+        // request, fall back to the same path in an earlier version. The fallback is public only if
+        // both the requested path and the file are public.
         let fallback = if is_navigation {
             let mut directories = decoded_path
                 .rmatch_indices('/')

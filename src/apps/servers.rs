@@ -43,9 +43,9 @@ const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
 /// The timeout of an outgoing request from the app's HTTP handler. It is below the handler's own
 /// time limit, so that the app can still catch the error.
 const HANDLER_FETCH_TIMEOUT: Duration = Duration::from_secs(8);
-/// The timeout of an outgoing request from a background job. One kind of job delivers a sink's
-/// events (changes in buckets) to the app. The timeout is below that job's time limit, so that the
-/// app can still catch the error.
+/// The timeout of an outgoing request from a background job. It is below the time limit for
+/// delivering a sink's events (changes in buckets) to the app, so that such a job can still catch
+/// the error.
 const JOB_FETCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// The HTTP statuses that mean that a server, or its proxy, is temporarily unavailable.
 const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];
@@ -200,7 +200,7 @@ impl ExternalServers {
                     && manifest.servers.contains_key(server_name)
                 {
                     // Record a constant reason. The refusal's own text may quote the request path,
-                    // which can contain a device's data.
+                    // which can contain user data.
                     let why = match refusal.0 {
                         400 => "the app's request is invalid",
                         _ if self.control.state().is_restored_copy() => {

@@ -88,8 +88,8 @@ impl<'p> SetupPlan<'p> {
             notes: Vec::new(),
         };
         // Plan at the newest data format level, so that no step is refused because the level is too
-        // low. A real deployment raises the level as far as its steps need. The empty state that
-        // `validate_manifest` uses has no level at all.
+        // low. That matches a real deployment, which raises the level as far as its steps need. It
+        // also gives a level to the empty state that `validate_manifest` uses.
         plan.state.sections.format = FormatLevel::NEWEST.to_stored();
 
         plan.add_buckets(state, &mut site_overrides)?;
@@ -318,8 +318,8 @@ impl<'p> SetupPlan<'p> {
             .map(|(field, _)| field.clone());
         let criticality = bucket.criticality;
 
-        // The app's code relies on the bucket's kind. So if the manifest omits the kind, require
-        // the default kind. Other omitted settings keep their current values.
+        // An omitted kind means the default kind, even for an existing bucket, because the app's
+        // code relies on the kind. Other omitted settings keep their current values.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
         let existing_definition = self
             .state

@@ -277,8 +277,9 @@ impl<'s> SiteOverrides<'s> {
         }
 
         // Some settings describe the imported file, such as its format. If the site keeps its own
-        // address, it imports its own file. The site's changes to these settings must then be kept
-        // too. Passing `old` in place of `new` achieves that: the manifest appears unchanged.
+        // address, it imports its own file, so its changes to these settings must be kept too. Pass
+        // `old` in place of `new` in that case. The manifest then appears unchanged, and the site's
+        // changes always win.
         let file_settings = [&site, &old, if keeps_address { &old } else { &new }];
         self.merge_file_settings(&resource_label, file_settings, &mut merged);
 

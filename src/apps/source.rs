@@ -1,6 +1,7 @@
 //! Holds an app's JavaScript code, and maps its stack traces to the original source files of the
-//! app's developer (the vendor). Also redacts errors for crash reports. Text that appears in the
-//! code is kept. All other text is withheld, because it may be a device's data.
+//! app's developer (the vendor). Also redacts errors for crash reports. Redaction keeps text that
+//! appears in the code, and a few known error messages. It withholds all other text, which may be
+//! user data.
 //!
 //! The prelude is Ringfort's own JavaScript, which the engine (QuickJS) loads together with the
 //! app's code.
@@ -29,8 +30,8 @@ const BUILT_IN_ERRORS: [&str; 9] = [
     "TypeError",
     "URIError",
 ];
-/// The error messages of QuickJS and of the prelude that are safe to report. Each entry holds the
-/// text before and the text after the message's variable part.
+/// The QuickJS and prelude error messages that are safe to report. Each entry holds the text before
+/// and the text after the message's variable part.
 const KNOWN_MESSAGES: [(&str, &str); 15] = [
     ("cannot read property '", "' of undefined"),
     ("cannot read property '", "' of null"),
@@ -283,11 +284,13 @@ impl Source {
         (!members.is_empty()).then(|| format!("{{{}}}", members.join(", ")))
     }
 
-    /// Returns the constant parts of the string literal that built `message`. Searches the code at
-    /// the two innermost stack frames. Crash reports are grouped without regard to line numbers, so
-    /// only these parts distinguish two errors that the same function throws.
+    /// Returns the constant parts of the string literal that built `message`, such as
+    /// `meter [withheld] has no tariff`. Searches the code at the two innermost stack frames. Crash
+    /// reports are grouped without regard to line numbers. Without these parts, two different
+    /// errors from the same function would therefore share one report.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
-        // Check two frames: for a subclass of `Error`, the first frame is its constructor.
+        // Check two frames. If the error is a subclass of `Error`, the first frame is that class's
+        // constructor, and only the second is the `throw` statement.
         stack
             .lines()
             .filter_map(Frame::parse)

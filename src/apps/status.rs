@@ -420,8 +420,8 @@ impl Host {
         differences
     }
 
-    /// Returns the names of the raised alarms. Includes the changes on this node that are not yet
-    /// in the cluster's replicated state.
+    /// Returns the names of the alarms that the app's code has raised. Starts from the replicated
+    /// state in `app`, and applies this node's changes that are not yet replicated.
     pub(crate) fn raised_alarms(&self, app: &App) -> Vec<String> {
         let mut alarms = app.alarms.clone();
         alarms.extend(self.unpublished_alarms(app));
@@ -521,9 +521,9 @@ impl Subsystem for Host {
             return vec![Finding::new(Code::AppFailing, this_node, cause, remedy)];
         }
 
-        // Calls and failures are counted per period. The current period may be only seconds old,
-        // and hold too few calls to judge. So first check the sum of the current and the previous
-        // period. Then check each period separately.
+        // The call and failure counts are reset periodically. Just after a reset, there may be too
+        // few calls to judge, so first check the sum of the current and the previous period. Then
+        // check each period separately.
         let counts_to_check = [
             stats.current_period_counts.plus(&previous_period_counts),
             stats.current_period_counts,

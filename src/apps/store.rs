@@ -53,9 +53,9 @@ impl PackageStore {
         }
     }
 
-    /// Records a package's declared buckets in the cluster's replicated state, which protects them
-    /// from removal. This requires the cluster's data format to be at level 4 or higher. At a lower
-    /// level, this function does nothing; it never raises the level.
+    /// Records in the cluster's replicated state which buckets the package's manifest declares. The
+    /// record protects those buckets from removal. Does nothing if the cluster's data format is
+    /// below level 4, and never raises that level.
     pub(crate) async fn record_declared_buckets(&self, package: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
         if state.level() < FormatLevel::FOUR || state.sections.app_buckets.contains_key(&package.id)

@@ -51,9 +51,9 @@ use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// The maximum number of replaced processes per role that may still be finishing their jobs. The
-/// same limit applies separately to the processes that run a single job in isolation. The limit is
-/// low because each process may hold a full heap.
+/// The limit on a role's replaced processes that are still finishing their jobs. Also, separately,
+/// the limit on processes that run a single job in isolation. It is low because each process may
+/// hold a full JavaScript heap.
 const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -76,9 +76,10 @@ pub(crate) type CallReceiver = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 pub(crate) type CallQueues = BTreeMap<Role, mpsc::Sender<Call>>;
 
 /// The counts that determine whether the app is rolled back automatically. Index 0 counts calls,
-/// and index 1 counts the timer runs of stored objects. A rollback requires failures from more than
-/// one sender, such as a device. With a combined count, one failing device and its own object's
-/// timer would count as two senders.
+/// and index 1 counts the timer runs of stored objects. They are separate because a rollback
+/// requires failures from more than one sender (a device or an object). In a combined count, one
+/// faulty device could look like two senders: the device itself, and the timer of the object that
+/// it uses.
 pub(crate) type RollbackCounts = [CallCounts; 2];
 
 pub(crate) struct Version {
@@ -108,8 +109,8 @@ pub(crate) struct VersionStats {
     /// The call and failure counts since this version started. They can trigger an automatic
     /// rollback.
     pub(crate) rollback_counts: RollbackCounts,
-    /// The call and failure counts of the current period. They can raise the alarm about a failing
-    /// app. [`crate::host::Host`] resets them at the end of each period.
+    /// The call and failure counts since [`crate::host::Host`] last reset them, which it does
+    /// periodically. They can raise the alarm about a failing app.
     pub(crate) current_period_counts: CallCounts,
     pub(crate) stats_by_export: BTreeMap<String, HandlerStats>,
     /// For each export that runs queued jobs, the number of consecutive failures and the time of
@@ -145,7 +146,7 @@ impl VersionStats {
     ///
     /// Jobs are recorded in neither. They mostly fail because of an external server or one bad
     /// event, which a rollback does not fix. Calls from anonymous visitors count only towards the
-    /// alarm; otherwise anybody could force a rollback.
+    /// alarm, so that visitors cannot force a rollback.
     fn counts_for_call(
         &mut self,
         role: Role,
@@ -154,9 +155,9 @@ impl VersionStats {
         let [call_counts, timer_counts] = &mut self.rollback_counts;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
 
-        // A timer has no calling client, and neither has a method that a job calls. If the app has
-        // visitors, both may be processing a visitor's input. So treat them like calls from
-        // visitors.
+        // Two kinds of call have no known sender: timers, and methods that a job calls. Such a call
+        // may be processing a visitor's input. So if the app has visitors, treat it like a call
+        // from a visitor.
         let sender_id = if is_timer {
             None
         } else {
@@ -318,8 +319,8 @@ impl Version {
             // held. The old process then drains: it finishes its running calls.
             //
             // Queue workers postpone the replacement while too many old processes are draining.
-            // Postponing is safe for queue workers: a job that blocks on such a lock times out, and
-            // is rerun in isolation. Tasks and sink consumers have no such fallback.
+            // That is safe: if a queued job blocks on such a lock, it times out and is rerun in a
+            // process of its own. Tasks and sink consumers are not rerun, so they never postpone.
             let is_replaceable = || {
                 role != Role::QueueWorkers
                     || drain_tasks
@@ -459,8 +460,8 @@ impl Version {
         let invalid_request = || Box::pin(future::ready(messages::invalid_request_response()));
         let server_target = path.strip_prefix(messages::SERVER_PATH_PREFIX);
         // Refuse a method's writes and its requests to external servers. A method must have no side
-        // effects, because its run is discarded if saving its object's state conflicts with another
-        // write.
+        // effects, because its result may be discarded. That happens if another write changes the
+        // object's state before the method's new state is saved.
         if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
             return invalid_request();
         }
@@ -575,9 +576,9 @@ impl Version {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::CodeFailed(_)) || call.work.role().runs_jobs(),
         };
-        // Label every `Err` as unsuccessful, even if `has_failed` is false. For example, an
-        // uncaught error from a nested request can leave `has_failed` false, because it must not
-        // cause a rollback.
+        // In the outcome statistics, no `Err` is labeled `OK`, even if `has_failed` is false. For
+        // example, `has_failed` is false for an HTTP handler that did not catch a nested request's
+        // error, because that error must not cause a rollback.
         let result_label = match outcome {
             Err(CallError::NestedRequestFailed { status: 429 })
                 if call.sender_id.is_some_and(is_visitor_id) =>
@@ -618,9 +619,10 @@ impl Version {
             .or_default()
             .record_call(has_failed, duration);
 
-        // Record the failed nested request as the cause of this failure. Skip status 500: it comes
-        // from a failed method, whose own process reports the failure. Also skip a job whose caller
-        // has stopped waiting, because this node refuses all of that job's requests.
+        // Record the failed nested request as the cause of this failure, with two exceptions.
+        // Status 500 comes from a failed method, and that method's process reports the failure. And
+        // once a job's caller has stopped waiting, this node deliberately refuses all of the job's
+        // requests.
         if let Err(CallError::NestedRequestFailed { status }) = outcome
             && has_failed
             && status != 500

@@ -100,11 +100,12 @@ impl Web {
         Some(pages)
     }
 
-    /// Like [`Self::pages`], but first waits for any app version that is still loading. The browser
-    /// may already have received a page of that version from another node.
+    /// Like [`Self::pages`], but first waits for any app version that is still loading. The wait is
+    /// needed because the browser may already have received a page of that version from another
+    /// node.
     pub async fn latest_pages(&self) -> Result<Arc<Pages>, CallError> {
         // Use only this node's copy of the cluster state to check whether an app is deployed.
-        // Unlike a device's call, this request is open to anybody, so it must not cause a query to
+        // Anybody can request a page without credentials, so the request must not cause a query to
         // the Raft leader.
         self.control
             .state()
@@ -120,8 +121,9 @@ impl Web {
     }
 
     /// Counts one call against the caller's rate limit, and returns the caller's quota state. A
-    /// call over the limit is first delayed, because a browser does not retry an image that failed
-    /// to load. The error is the number of seconds after which to retry.
+    /// call over the limit waits for up to `RATE_WAIT_MAX` before it is refused, because a browser
+    /// does not retry an image that failed to load. The error is the number of seconds after which
+    /// to retry.
     pub async fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
         let (owner, bytes_per_hour) = match caller {
             WebCaller::User { id, .. } => (ShareOwner::user(id), USER_BYTES_PER_HOUR),

@@ -86,8 +86,8 @@ fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u
             delay_ms: min_ms,
         },
         Err(AttemptError::Refused(reason)) => {
-            // A refusal does not raise the job's attempt count, so the back-off grows with the
-            // job's age instead.
+            // Base the back-off on the job's age. The attempt count cannot be used, because a
+            // refusal does not increase it.
             let age_ms = time::parse_rfc3339(&job.put_at)
                 .map_or(0, |enqueued_at_ms| now_ms.saturating_sub(enqueued_at_ms));
             Report::Defer {
@@ -172,8 +172,8 @@ impl Workers {
             || self.cluster.should_hand_over_work()
     }
 
-    /// Waits for a job and runs it. The request that reports the job's outcome can also lease the
-    /// next job. If it does, that job runs next, and so on until a report leases no job.
+    /// Waits for a job, runs it and reports its outcome. The same request that reports the outcome
+    /// can lease the next job. Keeps running jobs until a report leases none.
     async fn process_jobs(
         &self,
         queue_name: &str,

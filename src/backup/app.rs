@@ -24,9 +24,8 @@ pub trait AppPackages: Send + Sync {
     /// Checks that this machine is allowed to run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
     /// Deploys the package and returns true. If the cluster already has a different package,
-    /// changes nothing and returns false. `paused_job_names` lists the background jobs (tasks,
-    /// sources and sink consumers) that must stay paused, because the package no longer declares
-    /// them.
+    /// changes nothing and returns false. `paused_job_names` lists background jobs (tasks, sources
+    /// and sink consumers) that the package no longer declares. They must stay paused.
     fn restore<'a>(
         &'a self,
         caller: &'a Caller,

@@ -173,9 +173,9 @@ impl RestoreLock {
             )
             .await?;
 
-        // Since the restore was planned, someone may have created a bucket with a target's name.
-        // The command above has closed that bucket, but it may hold acknowledged writes. In that
-        // case, reopen it and abort the restore.
+        // Someone may have created a bucket with a target's name after the restore was planned. The
+        // command above has closed that bucket, but it may already hold acknowledged writes. So if
+        // such a bucket exists, reopen it and abort the restore.
         backups.control.raft.catch_up().await?;
         let state = backups.control.state();
         let is_name_taken = |name: &&String| {
@@ -196,10 +196,10 @@ impl RestoreLock {
         Ok(lock)
     }
 
-    /// Waits until the replaced bucket can no longer be written. A node accepts writes until it
-    /// learns that the bucket is closed. So this waits until the unaware nodes are too few to form
-    /// a write quorum. A quorum of them could acknowledge a write to the replaced bucket even after
-    /// the restore, and that write would be lost. Fails after [`CLOSE_TIMEOUT`].
+    /// Waits until no write to the replaced bucket can be acknowledged any more. A node accepts
+    /// writes until it learns that the bucket is closed. If such unaware nodes formed a write
+    /// quorum, they could acknowledge a write even after the restore, and that write would be lost.
+    /// So this waits until they are too few for a quorum. Fails after [`CLOSE_TIMEOUT`].
     pub(super) async fn wait_until_replaced_bucket_closed(&self) -> Result<(), NodeError> {
         let view = self.backups.control.view();
         let Some(bucket_name) = &self.replaced_bucket else {
@@ -336,8 +336,8 @@ impl RestoreLock {
         new_record
             .closed_buckets
             .retain(|name| !filled_buckets.contains_key(name));
-        // No closed bucket remains if an admin has removed all the unfilled buckets. The restore is
-        // then complete.
+        // If an admin has removed all the buckets that were still to be filled, no closed bucket
+        // remains, and the restore is complete.
         if new_record.closed_buckets.is_empty() {
             return self.finish(filled_buckets).await;
         }

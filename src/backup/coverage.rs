@@ -76,8 +76,8 @@ struct PollResult {
 /// times are wall clock times.
 #[derive(Debug, Clone, Copy, Default)]
 struct CoverageTracker {
-    /// The time at which the cluster began to need backups. It needs them while it has data and
-    /// automatic backups are on. Initially the time of the node's start.
+    /// Since when the cluster has needed backups, which means that it has data and automatic
+    /// backups are on. Initially the time of the node's start.
     backup_needed_since_ms: u64,
     last_checked_ms: u64,
     has_data: bool,
@@ -106,8 +106,9 @@ impl CoverageTracker {
         interval: Duration,
         now_ms: u64,
     ) -> CoverageState {
-        // The state `Missing` raises an alarm. A running backup does not clear that alarm, because
-        // the backup may still fail.
+        // A running backup normally makes the state `Pending`. But once the state is `Missing`,
+        // which raises an alarm, a running backup does not change it, because that backup may still
+        // fail.
         let may_be_running = self.state != CoverageState::Missing
             && self.last_poll.is_none_or(|poll| poll.is_backup_running);
 
@@ -242,9 +243,9 @@ impl Backups {
 
         let mut tracker = self.coverage.tracker.lock();
         tracker.has_data = has_data;
-        // `has_data` is based on key counts, which lag behind the writes. A count of zero therefore
-        // shows only that there was no data at the previous check. So advance
-        // `backup_needed_since_ms` to that check, not to the present.
+        // While no backup is needed, keep moving `backup_needed_since_ms` forward. Move it only to
+        // the previous check, not to the present. `has_data` is based on key counts, which lag
+        // behind the writes, so data may already have arrived since that check.
         let previous_check_ms = std::mem::replace(&mut tracker.last_checked_ms, now_ms);
         if !are_backups_enabled || !has_data {
             tracker.backup_needed_since_ms = previous_check_ms;

@@ -4,8 +4,8 @@
 //! Three rules apply, in order of priority:
 //! 1. Client writes come first. Backups are deleted before the node would refuse writes for lack of
 //!    space.
-//! 2. The preferred backup is never deleted to make room for a new backup, because the new backup
-//!    may fail. The preferred backup is normally the newest one that contains stored values.
+//! 2. One backup, the preferred backup, is never deleted to make room for a new one, because the
+//!    new backup may fail. It is normally the newest backup that contains stored values.
 //! 3. The total size, including the file being written, stays within the setting `backup_space`.
 //!
 //! Only Ringfort writes to the default backup directory, so the rules cover every backup in it.
@@ -24,8 +24,8 @@ use ringfort_config::shared::DEFAULT_BACKUP_DIR;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::space;
 
-/// Writes are refused when the free space falls below a reserve. Even the preferred backup is
-/// deleted if the free space would otherwise be less than the reserve plus this margin. At full
+/// A safety margin above `Usage::write_reserve`, the free space below which writes are refused. If
+/// deleting the other backups cannot free this margin, the preferred backup is deleted too. At full
 /// speed, the node writes about this much between two checks of the free space.
 const CRITICAL_MARGIN_BYTES: u64 = 32 << 20;
 

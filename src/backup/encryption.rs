@@ -11,8 +11,8 @@ use super::BodyChunks;
 use ringfort_config::age_key::{self, AgeKey};
 use ringfort_runtime::worker;
 
-/// Collects the ciphertext. The buffer is shared because age's writer gives no access to its output
-/// until it finishes.
+/// Collects the ciphertext. age's writer takes ownership of its output buffer until it finishes.
+/// The buffer is shared, so that the ciphertext can be taken out and sent before then.
 #[derive(Clone, Default)]
 struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 

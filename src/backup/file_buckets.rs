@@ -171,9 +171,10 @@ async fn save_file(
                     retries = PageRetries::default();
                 }
                 Ok(None) => break,
-                // The file was replaced or deleted. Start again with its current version, and pin
-                // that version so that it stays readable. Otherwise a client that replaces the file
-                // in a loop would make every backup fail.
+                // The file was replaced or deleted. Start again with its current version, if it has
+                // one. Pin that version, so that it stays readable even if it is replaced too.
+                // Without the pin, a client that keeps replacing the file would make every backup
+                // fail.
                 Err(NodeError::FileChanged) if !is_version_pinned => {
                     writer
                         .write_record(&Record::Abandoned {})

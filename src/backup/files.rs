@@ -200,8 +200,8 @@ pub(super) fn publish(
     prune_superseded(schedule, identity, new_summary)
 }
 
-/// Deletes the backups that exceed the retention limit (the setting `backup_keep`). There may be
-/// some if an admin has lowered the limit. Call this before a backup that needs the space.
+/// Frees space before a new backup, by deleting the backups that exceed the retention limit (the
+/// setting `backup_keep`). Such backups can exist if an admin has lowered the limit.
 pub(super) fn prune(schedule: &Schedule, identity: &NodeIdentity, now_ms: u64) -> io::Result<()> {
     let local_backups = list_local_backups(&schedule.dir, identity)?;
     let newest = local_backups

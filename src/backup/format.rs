@@ -51,8 +51,8 @@ use ringfort_proto::sources;
 /// Format 5 adds `archives`.
 pub const NEWEST_FORMAT: u32 = 5;
 /// A backup without an `archives` line declares this format version, so that older clusters can
-/// still restore it. To restore archives, a cluster must be at level 4 of its own data formats.
-/// Those levels are unrelated to the backup format versions.
+/// still restore it. Restoring archives requires the cluster's internal data format to be at level
+/// 4. That level is unrelated to the backup format version, although both are 4 here.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
 
 /// The longest line. It must fit the largest value that merging replicas can produce, encoded in
@@ -175,7 +175,7 @@ pub enum Record {
         register: String,
     },
     /// Ends the values of a bucket of app objects. The values that follow are archives. An archive
-    /// holds the idempotency keys of an object's older calls.
+    /// holds the idempotency keys of older calls to one object.
     Archives {},
     File(FileHeader),
     /// The next bytes of the current file, in base64.
@@ -254,9 +254,9 @@ pub enum Line<'l> {
 pub(super) struct Position {
     pub byte_offset: u64,
     pub line_count: u64,
-    /// A fast hash of all earlier lines. It lets a later pass verify a range of lines without
-    /// reading the whole file. At the end of the range, that pass compares its hash with the first
-    /// pass's.
+    /// A fast hash of all earlier lines. A restore reads the file in several passes, and only the
+    /// first pass reads all of it. To verify a range of lines, a later pass compares its hash at
+    /// the end of the range with the hash from the first pass.
     digest: u64,
 }
 

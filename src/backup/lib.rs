@@ -220,9 +220,10 @@ impl Backups {
         let state = self.control.state();
         let mut names = self.configuration.current().backup_excluded_buckets.clone();
 
-        // Never omit a bucket of app objects (stateful instances of the app's classes). An object
-        // may use a counter in its state to generate the keys that it writes. Without that state,
-        // the restored object would restart the counter, and overwrite its earlier values.
+        // Never omit a bucket of app objects (stateful instances of the app's classes). Such a
+        // bucket is recognized by `Kind::Strong` together with `ALARMS_INDEX`. An object may use a
+        // counter in its state to generate the keys that it writes. Restored without that state,
+        // the object would restart the counter, and overwrite its earlier values.
         let may_be_omitted = |bucket: &Bucket| {
             !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
                 || bucket.definition.kind != Kind::Strong
@@ -427,7 +428,8 @@ struct BucketOutput<'o> {
 
 impl BucketOutput<'_> {
     /// Runs `write_chunk` on a blocking thread, sends the compressed output, and pauses if the node
-    /// is busy.
+    /// is busy. `started_at` is when the caller began to read the chunk; it sets the pause's
+    /// length.
     async fn write(
         &self,
         mut writer: Writer,
@@ -532,9 +534,9 @@ async fn save_planned_bucket(
     Ok(writer)
 }
 
-/// Writes a bucket's header and values. `min_timestamp` is the bucket's lower bound for new version
-/// timestamps. If it is given, a [`Record::Versions`] line follows. That line holds the highest
-/// version timestamp of the values, or `min_timestamp` if that is higher.
+/// Writes a bucket's header and values. `min_timestamp` is the lowest timestamp that a new write to
+/// the bucket may get. If it is set, the values are followed by a [`Record::Versions`] line. That
+/// line holds the maximum of `min_timestamp` and the values' timestamps.
 async fn save_bucket(
     mut writer: Writer,
     header: Record,

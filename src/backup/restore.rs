@@ -269,9 +269,9 @@ impl Backups {
             "",
             &targets,
         ) {
-            // An unfinished restore can be resumed only from the backup that it began with. But the
-            // file has not been read yet, so the backup time above is empty and cannot match.
-            // Therefore ignore `OtherBackup` here.
+            // An unfinished restore can be resumed only from the same backup, which is identified
+            // by its start time. That time is unknown until the file is read, so `""` was passed
+            // above. It never matches, so ignore the resulting `OtherBackup`.
             Ok(_) | Err(restore::RestoreRefusal::OtherBackup(_)) => Ok(()),
             Err(refusal) => Err(refusal_error(refusal)),
         }
@@ -353,8 +353,9 @@ impl Backups {
             || has_archives
             || (options.creates_cluster_copy() && !are_definitions_restored)
         {
-            // In each of these cases, the cluster must be at level 4 of its data formats. Raising
-            // the level is irreversible, so first check that the restore will not be refused.
+            // Replacing a bucket, restoring archived idempotency keys and marking the cluster as a
+            // copy all need the cluster's internal data format at level 4. Raising the level is
+            // irreversible, so first check that the restore will not be refused.
             self.check_restorable(&options).await?;
             self.control
                 .ensure_format_level(caller, FormatLevel::FOUR)
@@ -488,10 +489,10 @@ impl Restore {
                 .submit(caller, Command::RecordFullRestore { at_ms: now_ms })
                 .await?;
 
-            // Restore the access tokens early. A device with a known token gets 503 from a closed
-            // bucket and retries, but an unknown token gets 401 and the device gives up. If the
-            // buckets could not be closed, the tokens are restored after the values, so that
-            // devices cannot read half-filled buckets.
+            // Restore the access tokens before the values. A device with a known token gets 503
+            // from a closed bucket, and retries. With an unknown token it would get 401, and give
+            // up. The exception is a restore that could not close its buckets. It restores the
+            // tokens after the values, so that devices cannot read half-filled buckets.
             if lock.has_closed_buckets() {
                 backups.restore_access(caller, contents, report).await?;
             }
@@ -663,8 +664,9 @@ impl Restore {
             (None, _) => runtime.block_on(lock.finish(&final_stage))?,
             (Some(_), None) if client_tx.is_closed() => return Err(NodeError::Unconfirmed),
             (Some(name), None) => {
-                // Suspend the app only now, just before the switch. Filling the staging bucket,
-                // which will replace the bucket `name`, did not affect the app.
+                // The values were written to a staging bucket, which now replaces the bucket
+                // `name`. Only this switch affects the app, so the app is not suspended any
+                // earlier.
                 let has_app = backups
                     .control
                     .state()

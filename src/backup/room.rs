@@ -12,8 +12,8 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::space;
 
-/// Space for two segments of the store's journal (write-ahead log). The node refuses writes when
-/// its free space falls below a reserve. A backup leaves this much free on top of that reserve.
+/// The node refuses writes when its free space falls below a reserve. A backup leaves this much
+/// free on top of that reserve: enough for two segments of the store's journal (write-ahead log).
 const JOURNAL_HEADROOM_BYTES: u64 = 64 << 20;
 /// A backup also leaves room for one compaction of the storage index. That room is the size of the
 /// index, capped at this value.

@@ -49,9 +49,9 @@ pub struct AttemptHistory {
     /// The expected size of the next backup. If `None`, the size of the newest backup file is
     /// assumed.
     expected_bytes: Option<u64>,
-    /// When `expected_bytes` was estimated. An estimate that exceeds the free space makes every
-    /// attempt fail at once, so the estimate must expire. It is discarded after one backup
-    /// interval, or when the data has shrunk below 90 % of `data_bytes`.
+    /// When `expected_bytes` was estimated. The estimate is discarded after one backup interval, or
+    /// when the data has shrunk below 90 % of `data_bytes`. If it never expired, an estimate above
+    /// the free space would make every later attempt fail at once.
     estimated_at: Instant,
     /// The size of the data at `estimated_at`.
     data_bytes: u64,
@@ -160,8 +160,8 @@ impl Backups {
     }
 
     /// The backup schedule as configured, even if it is not in effect. For example, a cluster that
-    /// was restored as a copy of another writes no backups outside its data directory. But it can
-    /// still list and read the configured directory.
+    /// was restored as a copy of another writes no backups to the configured directory, if that
+    /// lies outside its data directory. But it can still list and read the backups there.
     pub(super) fn schedule(&self) -> Option<Schedule> {
         self.configuration
             .current()
@@ -213,10 +213,11 @@ impl Backups {
         if !self.is_default_dir(&schedule.dir) {
             return Some(slot_ms);
         }
-        // If this node already has a backup for the current slot, wait for the next slot.
-        // `coverage` may ask for an earlier time, but only because it has not seen that backup yet:
-        // it learns of backups by polling the nodes. So use `coverage` only to decide whether a
-        // backup is needed at all.
+        // For default backups, `coverage` (the tracker of the whole cluster's backups) may ask for
+        // a backup ahead of schedule. But it learns of backups only by polling the nodes, so it may
+        // not have seen this node's newest backup yet. So if this node already has a backup for the
+        // current slot, wait for the next slot. Ask `coverage` only whether a backup is needed at
+        // all.
         if newest_ms.is_some() && slot_ms > now_ms {
             return self
                 .coverage
@@ -532,8 +533,8 @@ impl Worker<Option<AttemptHistory>> for Backups {
 #[derive(Default)]
 pub struct LastCleanup(Option<(Instant, (DiskShare, Option<u64>))>);
 
-/// Deletes default backups if their space is needed, or if a configured destination now has newer
-/// backups.
+/// Deletes default backups if their space is needed. Once a configured destination has a recent
+/// backup, also deletes those that are older than the retention period.
 impl Worker<LastCleanup> for Backups {
     const NAME: &str = "default backups";
     const STOP: Stop = Stop::Cancel;

@@ -150,7 +150,7 @@ impl LocalFiles {
                 .schedule_dir_times
                 .clone_from(&local_files.default_dir_times),
             Some(Schedule { dir, .. }) => {
-                // Several machines may share this directory.
+                // Several machines may share this directory, so list only this machine's backups.
                 let is_from_this_machine = |(at_ms, file): &(u64, BackupFile)| {
                     backup::without_encrypted_suffix(&file.name)
                         == backup::file_name(&identity.name, *at_ms)

@@ -40,8 +40,8 @@ pub fn release_free_memory() {
 }
 
 /// If [`release_free_memory`] was called since this thread's last flush, flushes the thread's
-/// allocator cache and purges the arenas. Each thread must call this itself, because no other
-/// thread can flush its cache.
+/// allocator cache and purges the arenas. Each thread must call this function, because a thread can
+/// flush only its own cache.
 pub fn flush_thread_cache_if_requested() {
     thread_local! {
         static HANDLED_REQUEST_COUNT: Cell<u64> = const { Cell::new(0) };

@@ -128,8 +128,8 @@ fn parse_cgroups(membership: &str, mounts: &str, controller: &str) -> Vec<PathBu
             _ => false,
         };
 
-        // In a container, `path` may be the cgroup's path on the host, while only the container's
-        // own cgroup is mounted.
+        // Make `path` relative to the mount's root. In a container, `path` may be the cgroup's path
+        // on the host, while only the container's own cgroup is mounted.
         let relative = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
         is_match.then(|| (mount_point, mount_point.join(relative)))
     });

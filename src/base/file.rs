@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-/// Who may see a file's content.
+/// Who may read and write a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Privacy {
     /// Everyone may read the file, but it must not be world-writable. It may be group-writable only
@@ -151,8 +151,8 @@ struct FileAccess {
 
 impl FileAccess {
     /// Whether the file's group is private: either root's group, or a group whose ID equals the
-    /// owner's user ID. `useradd` creates such a group for each user. Users with such a group often
-    /// have umask 002, which makes every new file group-writable.
+    /// owner's user ID. `useradd` creates such a group for each user, often with umask 002. Every
+    /// new file is then group-writable, although no other user can write to it.
     fn group_is_private(&self) -> bool {
         self.group == 0 || self.group == self.owner
     }

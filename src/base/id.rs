@@ -17,9 +17,9 @@ pub struct ClusterId(pub u128);
 #[schemars(inline)]
 pub struct NodeId(pub u64);
 
-/// Identifies one run of a node's store. It is chosen at random whenever the store is opened. It is
-/// part of each write's unique ID. So a restarted node never reuses the ID of a write that was lost
-/// in a crash.
+/// Identifies one run of a node's store, and is chosen at random whenever the store is opened. Each
+/// write's unique ID includes the incarnation, so a restarted node never reuses the ID of a write
+/// that was lost in a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 

@@ -63,7 +63,8 @@ pub const OP_ID_GRACE: Duration = Duration::from_secs(30);
 /// is stored for the same time.
 pub const OPERATION_BUDGET: Duration = Duration::from_secs(10);
 
-/// The longest TTL is ten years. A longer one was probably given in the wrong unit.
+/// The maximum time to live (TTL) of a value: ten years. A longer TTL was probably given in the
+/// wrong unit.
 pub const TTL_MS_MAX: u64 = 10 * 366 * 24 * 3600 * 1000;
 
 /// The maximum number of replicas of a bucket.
@@ -86,9 +87,9 @@ pub const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// third larger.
 pub const PEM_BYTES_MAX: usize = 96 * 1024;
 
-/// The validity of a server certificate that Ringfort issues. Its start is also backdated by two
-/// days, so the total is 397 days; browsers refuse more than 398. A certificate is renewed in the
-/// last third of its validity.
+/// The validity of a server certificate that Ringfort issues, counted from its creation. The
+/// certificate is also backdated by two days, for a total of 397 days. Browsers refuse more than
+/// 398. A certificate is renewed in the last third of its validity.
 pub const SERVER_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(395 * 24 * 3600);
 
 /// The time window over which a node counts requests to find its busiest clients.

@@ -82,8 +82,8 @@ pub fn is_loopback(url: &str) -> bool {
     Listen::parse(url).is_ok_and(|listen| listen.address.ip().is_loopback())
 }
 
-/// Derives listen addresses for another machine from one node's listen `urls`. Returns one wildcard
-/// address for each port, and skips loopback URLs.
+/// Returns the addresses on which another machine should listen to use the same ports as `urls`.
+/// The result has one wildcard address for each port. Loopback URLs are skipped.
 pub fn wildcard_listeners(urls: &[String]) -> Vec<Listen> {
     let mut listeners: Vec<Listen> = Vec::new();
     let parsed_urls = urls.iter().filter_map(|url| Listen::parse(url).ok());

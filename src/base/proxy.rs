@@ -98,8 +98,8 @@ pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
     Some((host, port.parse().ok().filter(|port| *port > 0)?))
 }
 
-/// Whether an entry of the setting `call_direct` exempts `address` (`HOST:PORT`) from the proxy. An
-/// entry is a `HOST:PORT`, a host, or a domain with a leading dot.
+/// Whether `address` (`HOST:PORT`) bypasses the proxy because it matches `entry`, one item of the
+/// setting `call_direct`. An entry is a `HOST:PORT`, a host, or a domain with a leading dot.
 pub fn is_exempt(entry: &str, address: &str) -> bool {
     let entry = entry.to_ascii_lowercase();
     let address = address.to_ascii_lowercase();

@@ -57,7 +57,8 @@ pub fn start_heartbeat_thread() -> io::Result<()> {
     Ok(())
 }
 
-/// Records one heartbeat. `last_poll_count` holds [`tasks::poll_count`] at the previous heartbeat.
+/// Checks for a pause, and records one heartbeat. `last_poll_count` is the value that
+/// [`tasks::poll_count`] had at the previous heartbeat.
 pub(crate) fn record_heartbeat(last_poll_count: &mut u64) {
     let _pause_count = pause_count();
     flight::record_process_heartbeat();

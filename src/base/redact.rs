@@ -158,9 +158,9 @@ fn login_end(text: &str) -> Option<usize> {
         .next()?;
     let authority = url.split('/').next()?;
 
-    // A colon normally starts a port. If no number follows, the colon starts a password with an
-    // unescaped slash, as in `user:a/b@host`. Then `authority` ends too early, so search the whole
-    // URL for the `@`.
+    // A colon in the authority normally starts a port. If no port number follows, the colon starts
+    // a password that contains an unescaped slash, as in `user:a/b@host`. That slash has cut
+    // `authority` short, so search the whole URL for the `@`.
     let after_ipv6 = authority.rsplit([']', '@']).next()?;
     let has_slash_in_password = after_ipv6
         .split_once(':')

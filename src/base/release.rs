@@ -5,9 +5,9 @@ use std::sync::OnceLock;
 
 use semver::Version;
 
-/// The oldest release that can run in the same cluster as this release. The same limit applies to
-/// the launcher, the first process of `ringfort run`. After an upgrade, the launcher keeps running
-/// its old release, and checks the health of the new release.
+/// The oldest release that can run in the same cluster as this release. It is also the oldest
+/// launcher that this release supports. The launcher is the first process of `ringfort run`. An
+/// upgrade does not replace it, so an old launcher checks the health of the new release.
 pub const OLDEST_PEER: &str = "0.5.0";
 
 /// The environment variable that makes a debug build report a different release number, because
@@ -38,8 +38,8 @@ pub fn is_pre_release(name: &str) -> bool {
     Version::parse(name).is_ok_and(|version| !version.pre.is_empty())
 }
 
-/// Whether `candidate` is a newer release than `baseline`. An invalid name is older than every
-/// release.
+/// Whether `candidate` is a newer release than `baseline`. A string that is not a valid release
+/// number counts as older than every release.
 pub fn is_newer(candidate: &str, baseline: &str) -> bool {
     compare(candidate, baseline) == Ordering::Greater
 }

@@ -2,8 +2,8 @@
 
 use std::io;
 
-/// Fills `bytes` with random bytes from the kernel. Fails early in a boot, if the kernel has no
-/// entropy yet.
+/// Fills `bytes` with random bytes from the kernel. Early in a boot, this may block until the
+/// kernel has gathered entropy.
 pub fn fill(bytes: &mut [u8]) -> io::Result<()> {
     getrandom::fill(bytes).map_err(io::Error::other)
 }

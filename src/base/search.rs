@@ -8,8 +8,8 @@ pub struct Phrase(String);
 
 impl Phrase {
     pub fn new(input: &str) -> Self {
-        // Ignore a sentence's final full stop. The console appends one when it shows stored text,
-        // so a phrase copied from there would not match.
+        // Drop the final full stop of a phrase with several words. The console appends a full stop
+        // when it shows stored text, so a phrase copied from the console would not match that text.
         let folded = fold(input);
         let phrase = folded.trim();
         match phrase.strip_suffix('.') {

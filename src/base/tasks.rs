@@ -1,7 +1,7 @@
 //! Collects statistics of async tasks: how many run, their busy time and their failures. All tasks
 //! with the same name form a group. The table of groups is global, because the process has one
-//! runtime. It is in the base crate so that low-level crates such as `net` and `control` can use
-//! it. Each crate's spawn function registers its tasks here.
+//! runtime. Each crate's spawn function registers its tasks in that table. The module is in the
+//! base crate so that low-level crates such as `net` and `control` can use it.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -250,7 +250,8 @@ impl Drop for PollTimer<'_> {
                 .fetch_max(poll_ns, Ordering::Relaxed);
         }
 
-        // Long-lived tasks record their own failures, with the panic's message.
+        // Record a panic only for a short-lived task. Long-lived tasks record their own failures,
+        // with the panic's message.
         if !self.has_returned && matches!(self.group.kind, Kind::Once | Kind::Blocking) {
             self.group
                 .record_failure("a panic; the log has its message");

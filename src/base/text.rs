@@ -20,10 +20,10 @@ pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
     UTF_8.decode(bytes).0
 }
 
-/// Decodes a file of cryptographic keys or certificates, and trims each line. Such files are ASCII,
-/// so NUL and non-ASCII bytes are dropped. That removes byte order marks and turns UTF-16 into
-/// ASCII. So unlike [`decode`], this also handles concatenated files of different encodings without
-/// losing a key.
+/// Decodes a file of cryptographic keys or certificates, and trims each line. The content of such
+/// files is ASCII, so NUL and non-ASCII bytes are simply dropped. That removes byte order marks and
+/// turns UTF-16 into ASCII. Unlike [`decode`], this method loses no key if files of different
+/// encodings were concatenated.
 pub fn decode_key_file(bytes: &[u8]) -> String {
     let ascii = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
     let text: String = ascii.map(|byte| char::from(*byte)).collect();

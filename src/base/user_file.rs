@@ -114,8 +114,8 @@ pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// An output file of a command. For a regular file, the data goes to a temporary `.part` file, and
-/// [`Output::finish`] renames that over the old file. If the `.part` file cannot be created, the
-/// old file is overwritten in place.
+/// [`Output::finish`] renames that over the old file. If the `.part` file cannot be created because
+/// of permissions or a read-only file system, the old file is overwritten in place.
 pub struct Output {
     file: File,
     kind: OutputKind,
@@ -410,8 +410,8 @@ fn is_kernel_link(path: &Path) -> bool {
         || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
 }
 
-/// When running as root, applies [`check_link_owners`] to symbolic links among the path's parent
-/// directories.
+/// When running as root, checks the owners of symbolic links among the path's parent directories.
+/// `follow_links` does that with [`check_link_owners`].
 fn check_ancestor_links(path: &Path) -> io::Result<()> {
     // This function and `follow_links` call each other. The recursion ends, because `is_dir` is
     // false for a link that loops.
@@ -425,7 +425,8 @@ fn check_ancestor_links(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the file at which a chain of symbolic links ends. The file need not exist.
+/// Returns the file at which a chain of symbolic links ends. The file need not exist. Fails if
+/// another user's link leads to a file that this other user does not own.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
     let mut other_link_owners = Vec::new();

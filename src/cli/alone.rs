@@ -38,8 +38,9 @@ mod descendants;
 mod guard;
 pub(crate) mod tail;
 
-/// The long-polling timeout of a request for the lease. It is short, because the node could still
-/// grant a pending request after this process was killed. Nobody would use that lease.
+/// The long-polling timeout of a request for the lease. If this process is killed, the node may
+/// still grant its pending request, and nobody would use that lease. A short timeout makes that
+/// unlikely.
 const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout of each request. A node responds within this time even during a Raft election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);

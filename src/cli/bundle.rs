@@ -504,8 +504,9 @@ fn join_numbers(numbers: &[u16]) -> String {
     Vec::from_iter(numbers.iter().map(u16::to_string)).join(", ")
 }
 
-/// Sorts the parts of a bundle by number, and drops duplicates. If any file name lacks a part
-/// number, sorts all files by name, unless one is a stream.
+/// Sorts the parts of a bundle by number, and drops duplicates. Fails if a part is missing or
+/// belongs to another bundle. If any file name lacks a part number, falls back to sorting by name,
+/// or to the given order if any path is a stream.
 fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
     let numbered_paths: Option<Vec<_>> = paths
         .iter()

@@ -242,8 +242,9 @@ async fn fetch(arguments: &FetchArguments, global: &GlobalOptions) -> CommandRes
 }
 
 /// Returns only the certificates whose fingerprints the user gave. During a CA replacement, the
-/// node sends both the old and the new CA certificate. The old CA's key may have been stolen, so a
-/// connection verified by the old CA does not prove that the new certificate is genuine.
+/// node sends both the old and the new CA certificate, over a connection that the old CA may have
+/// verified. The old CA's key may have been stolen, so the new certificate is trusted only if it
+/// matches a fingerprint too.
 fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<String, Failure> {
     let certificates: Vec<&str> = received_pem
         .split_inclusive("-----END CERTIFICATE-----\n")

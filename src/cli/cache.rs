@@ -15,8 +15,8 @@ use ringfort_net::client::full_body;
 /// On a cache miss, the node returns a ticket in this header: the permission to compute the result.
 /// The client must send the ticket back when it stores the computed result.
 const TICKET_HEADER: &str = "ringfort-ticket";
-/// How many times the result is computed at most. The computation is repeated if a source key
-/// (`--of`) changes while it runs.
+/// The maximum number of times that the result is computed. The computation is repeated if a source
+/// key (`--of`) changes while it runs.
 const ATTEMPTS_MAX: usize = 5;
 
 #[derive(Args, Debug)]

@@ -140,8 +140,8 @@ pub(crate) fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> Str
     format!("{path}?{}", pairs.collect::<Vec<_>>().join("&"))
 }
 
-/// Parses a command-line flag's value into an API type, such as an enum. An invalid value yields
-/// [`Exit::BadData`], as it would if the node had rejected the value.
+/// Parses a command-line flag's value into an API type, such as an enum. An invalid value fails
+/// with [`Exit::BadData`], the same exit status as when the node rejects a value.
 pub(crate) fn parse_flag_value<T: DeserializeOwned>(
     flag: &str,
     value: impl Serialize,
@@ -387,9 +387,9 @@ impl Client {
         self.send_json(Method::PUT, path, body).await?.json().await
     }
 
-    /// Creates a resource with a `PUT`, and prints `warning` if the resource already existed. An
-    /// existing resource is not an error, because scripts rerun `create` commands to change a
-    /// definition.
+    /// Creates or replaces a resource with a `PUT`. Replacing is not an error, because scripts
+    /// rerun `create` commands to change a resource. In that case the node responds with status
+    /// 200, and `warning` is printed.
     pub(crate) async fn create(
         &self,
         path: &str,
@@ -419,8 +419,8 @@ impl Client {
             let etag = response.header("etag").map(str::to_owned);
             let old_definition = response.json().await?;
 
-            // Nodes before release 0.6.0 send no ETag. Send `*` in its place, which is harmless
-            // because those nodes ignore `If-Match`.
+            // Nodes before release 0.6.0 send no ETag. Without an ETag, send `If-Match: *`. That is
+            // harmless, because those nodes ignore the header.
             let condition = ("if-match", etag.as_deref().unwrap_or("*"));
             match self
                 .put_if(path, condition, &change(parse_response(&old_definition)?)?)

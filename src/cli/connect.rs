@@ -93,9 +93,9 @@ fn find_node(global: &GlobalOptions, config: &Config) -> Result<(Client, String)
         ));
     }
 
-    // The configured data directory may belong to a node of `ringfort dev`. In that case, prefer
-    // the node's control socket to `dev.json`, because some settings can be changed only through
-    // that socket. An example is `may_call`, the allowlist for outbound calls.
+    // Skip `dev.json` if the configured control socket belongs to a node of `ringfort dev`. The
+    // socket is preferred because some settings can be changed only through it, such as `may_call`
+    // (the allowlist for outbound calls).
     let dev_dir = Path::new(DEV_JSON_PATH)
         .with_file_name("")
         .canonicalize()

@@ -39,8 +39,8 @@ impl ScheduleArguments {
     }
 }
 
-/// Returns the new value of a list field in a definition. `option_values` are the values of a
-/// repeatable command-line option. They replace `current`, unless there are none.
+/// Returns the new value of a list field in a definition: the values of a repeatable command-line
+/// option, or `current` if the option was not given.
 pub(crate) fn option_values_or(option_values: &[String], current: Vec<String>) -> Vec<String> {
     if option_values.is_empty() {
         current

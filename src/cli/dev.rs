@@ -69,8 +69,8 @@ pub struct DevArguments {
     /// Directory for the data and logs of all nodes; created if missing
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DEV_DIR)]
     data: PathBuf,
-    /// Client port of the first node; the ports after it are used for the other nodes' clients, for
-    /// traffic between nodes, and for the app's web pages
+    /// Client port of the first node. The ports above it are used as the other nodes' client ports,
+    /// for traffic between nodes, and for the app's web pages
     #[arg(long, default_value_t = 7480)]
     port: u16,
     /// Import a data file into a bucket after the cluster has started; may be repeated
@@ -95,8 +95,9 @@ fn parse_import(argument: OsString) -> Result<ImportArguments, ParseImportError>
 
     let mut parts = file_and_key.rsplitn(2, |byte| *byte == b':');
     let (file, key_field) = match parts.next().zip(parts.next()) {
-        // The colon may be part of the path, as in `log-12:00.csv`. So split at the colon only if
-        // no `/` follows it and no file has the unsplit name.
+        // The last colon may be part of the path, as in `log-12:00.csv`. So the text after it is a
+        // key field only if that text has no `/`, and `file_and_key` as a whole does not name an
+        // existing file.
         Some((key_field, file))
             if !key_field.contains(&b'/') && !to_path(file_and_key).exists() =>
         {
@@ -309,8 +310,8 @@ fn write_dev_file(dir: &Path, dev_json: &Value) -> CommandResult {
     .map_err(|error| Failure::io(dir.display(), &error))
 }
 
-/// Prints a message for each node that exits. A single-node cluster is the exception: there, the
-/// exit is returned as an error. With more nodes, this function never returns.
+/// Waits for nodes to exit. With a single node, returns that node's exit as an error. With several
+/// nodes, prints a message for each exit and never returns.
 async fn watch_nodes(nodes: &mut [DevNode]) -> CommandResult {
     if let [only_node] = nodes {
         let status = only_node.wait_for_exit().await;
@@ -392,9 +393,9 @@ async fn start_all(
     Ok(())
 }
 
-/// Renames the previous run's `dev.json`, and returns the tokens in it. Scripts wait for `dev.json`
-/// to appear, so they must not find a stale one. The renamed file remains until the new `dev.json`
-/// is written, so a failed start does not lose the tokens.
+/// Renames the previous run's `dev.json`, and returns the tokens in it. The old file must not keep
+/// its name, because scripts wait for `dev.json` to appear. It is renamed rather than deleted, so
+/// that the tokens survive if this start fails before it writes the new `dev.json`.
 fn take_previous_tokens(dir: &Path) -> io::Result<Option<PreviousTokens>> {
     match std::fs::rename(dir.join(DEV_JSON_FILE), dir.join(PREVIOUS_JSON_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -71,8 +71,9 @@ pub enum DocumentCommand {
         #[command(flatten)]
         terms: ChangeArguments,
     },
-    /// Allow scheduling versions again after the clocks ran ahead and were corrected. The seal is
-    /// the time up to which history is immutable; this command moves it back to the present
+    /// Move the seal back to the present. The seal is the time up to which history is immutable. If
+    /// the clocks ran ahead and were corrected, the seal lies in the future and blocks the
+    /// scheduling of versions
     ResetSeal,
 }
 

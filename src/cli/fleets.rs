@@ -315,7 +315,8 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
                 option_values_or(write, current.write)
             },
             rate: Some(rate.unwrap_or(current.rate)),
-            // No fallback to `current` is needed: for `None`, the node keeps the current limit.
+            // Unlike the other fields, this one needs no fallback to `current`. If it is `None`,
+            // the node keeps the current limit.
             volume: *volume,
         })
     };

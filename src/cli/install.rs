@@ -185,9 +185,9 @@ pub async fn install(options: &InstallArguments, global_options: &GlobalOptions)
         output::note("starting Ringfort ...");
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
             let service_log = service_log_tail();
-            // The node may already belong to a cluster. If such a node fails to join the new
-            // cluster, it deletes the join token and stays in its old cluster, so its join time is
-            // unchanged. In that case, restore the previous configuration.
+            // Restore the previous configuration if the node has failed to join the new cluster and
+            // has stayed in its old one. In that case the node has deleted the join token, and its
+            // join time is unchanged.
             let join_token_was_deleted =
                 options.join.is_some() && !data_dir.join(config::JOIN_TOKEN_FILE).exists();
             if join_token_was_deleted && data::cluster_join_time(data_dir) == previous_join_time {
@@ -230,9 +230,9 @@ fn files_to_install(options: &InstallArguments) -> Result<Vec<InstallFile>, Fail
         || Path::new(config::INSTALLED_DATA_DIR)
             .join(config::CONFIG_FILE_NAME)
             .exists();
-    // The systemd unit grants the capability to bind a port below 1024 only if a listen address
-    // needs it. Use the addresses in the existing configuration, if there is one. A reinstallation
-    // without `--listen` would otherwise remove the capability.
+    // The listen addresses decide whether the systemd unit grants the capability to bind a port
+    // below 1024. Take them from the existing configuration, if there is one, so that a
+    // reinstallation without `--listen` does not remove the capability.
     let listen_urls = if is_configured {
         NodeArguments::default()
             .load_config()?

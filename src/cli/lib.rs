@@ -410,7 +410,7 @@ pub enum Command {
     /// Which devices are online, and at which machine
     #[command(subcommand)]
     Presence(presence::PresenceCommand),
-    /// Manage registers, which assign each id and its state to one program at a time
+    /// Manage registers: sets of named locks with saved state, each held by one program at a time
     #[command(subcommand)]
     Register(register::RegisterCommand),
     /// Print a cached result; on a miss, compute it with a command

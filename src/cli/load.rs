@@ -1,7 +1,7 @@
 //! `ringfort load` is a load generator: it simulates devices that send requests to a node at a
-//! given rate, and measures throughput and latency. The module `plan` schedules the requests,
-//! `lanes` sends them over parallel connections, and `tally` collects the statistics. The user
-//! documentation is docs/operation/load-testing.md.
+//! given rate, and measures throughput and latency. The module `plan` schedules the requests, the
+//! module `lanes` sends them over parallel connections, and the module `tally` collects the
+//! statistics. The user documentation is docs/operation/load-testing.md.
 
 use std::time::Duration;
 
@@ -40,8 +40,8 @@ const LOAD_SECONDS_MAX: u64 = 24 * 3600;
 /// The limit for `--connections` and for `--waiting`. Each connection needs a source port, and one
 /// IP address has only about this many.
 const LOAD_CONNECTIONS_MAX: usize = 60_000;
-/// The limit for `--devices`. Device numbers then have at most twelve digits, which easily fit in a
-/// key such as `device-7`.
+/// The limit for `--devices`. A device's key is `device-` followed by its number. With this limit
+/// the number has at most twelve digits, so keys stay short.
 const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 
 /// Every written value is a slice of one buffer of random text, the value pool. The pool is this
@@ -197,8 +197,8 @@ impl LoadArguments {
 ///
 /// # Errors
 /// Fails if the node cannot be reached before the run. Also fails if any request failed or was
-/// missed (scheduled but never sent). The exit status is then 3 if such requests exceed one in a
-/// thousand, and 4 otherwise.
+/// missed (scheduled but never sent). The exit status is 3 if more than one request in a thousand
+/// failed or was missed, and 4 for a smaller share.
 pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> CommandResult {
     arguments.check_limits(client.target())?;
     let schedule_options = arguments.schedule_options()?;
@@ -271,8 +271,8 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
     check_verdict(&stats).and_then(|()| long_poll_stats.check_all_served())
 }
 
-/// Creates the bucket if it is missing, and returns whether it was created. If the bucket already
-/// exists, this also succeeds with a device's token, which may not manage buckets.
+/// Creates the bucket if it is missing, and returns whether it was created. A device's token is not
+/// allowed to create buckets, but is sufficient if the bucket already exists.
 async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
     let response = client.send_get(&bucket_path).await?;

@@ -92,10 +92,11 @@ impl NodeArguments {
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
     }
 
-    /// Loads the configuration for a command that writes to the data directory. If the command runs
-    /// as root and finds the configuration file in the data directory, root must own both the file
-    /// and the directory. Otherwise their owner could set `data` or `backup_dir` in the file, and
-    /// so make root write to any path. A file named by `--config` is always accepted.
+    /// Loads the configuration for a command that writes to the data directory.
+    ///
+    /// If the command runs as root, a configuration file in the data directory is accepted only if
+    /// root owns both the file and the directory. Another owner could set `data` or `backup_dir` in
+    /// the file, and so make root write to any path. A file named by `--config` is always accepted.
     ///
     /// # Errors
     /// Fails with [`Exit::Config`] if the configuration is invalid, and with [`Exit::Denied`] if

@@ -57,8 +57,8 @@ pub async fn run(client: &Client, command: &PlanCommand, as_json: bool) -> Comma
     Ok(())
 }
 
-/// Commits a plan. With `accept_loss`, the request accepts the loss of data that was stored only on
-/// removed machines. The request must list those machines, so their ids are fetched first.
+/// Commits a plan. `accept_loss` allows the plan to lose data that was stored only on removed
+/// machines. The API needs the ids of those machines, so they are fetched first.
 async fn commit(
     client: &Client,
     plan_number: u64,

@@ -1,6 +1,6 @@
-//! Prompts the user for a secret, which is not echoed, or for a confirmation. Without a terminal
-//! there is no prompt: a secret is read from the first line of standard input, and a confirmation
-//! is skipped.
+//! Prompts the user for a confirmation, or for a secret, which is not echoed. Without a terminal,
+//! `ask_new_password` reads the first line of standard input, and `confirm` succeeds without
+//! asking.
 
 use std::io;
 use std::io::{IsTerminal, Read};

@@ -1,8 +1,9 @@
-//! `ringfort register` inspects and repairs registers. A register is a bucket in which each id
-//! works like a lock with attached state. One client program at a time, the holder, owns the id and
-//! may save state under it. If a former holder tries to save state, the id's current state stays
-//! unchanged. The submitted data is stored separately as a "refused state", which an operator can
-//! restore or discard.
+//! `ringfort register` inspects and repairs registers. A register is a bucket of locks. Each lock
+//! is identified by an id, and has saved state attached. One client program at a time holds a lock,
+//! and only that holder may save the lock's state.
+//!
+//! If a former holder tries to save state, the lock's current state stays unchanged. The submitted
+//! data is stored separately as a "refused state", which an operator can restore or discard.
 
 use clap::{Args, Subcommand};
 use hyper::Method;

@@ -1,5 +1,5 @@
-//! Reads secrets from a file, a systemd credential or standard input. Secrets are not taken from
-//! command-line arguments, because every process on the machine can read the arguments.
+//! Reads secrets from a file, a systemd credential or standard input. These sources are safer than
+//! a command-line argument, which every process on the machine can read.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;

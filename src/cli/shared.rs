@@ -1,7 +1,6 @@
-//! `ringfort shared` lists the state that all machines of the cluster share. Each item of that
-//! state is called a piece. A piece's kind is the mechanism that keeps it consistent, such as
-//! gossip or a quorum. The first table shows what one change costs with each mechanism. The second
-//! table lists the pieces.
+//! `ringfort shared` describes the cluster-wide state in two tables. The first table lists the
+//! consistency mechanisms (`kinds`), such as gossip or a quorum, with the cost of one change. The
+//! second table lists the components of the state (`pieces`), each with its mechanism.
 
 use hyper::Method;
 

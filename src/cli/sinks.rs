@@ -226,8 +226,8 @@ impl SinkOptions {
     }
 }
 
-/// The secrets read from `--secret-file` and `--authorization-file`. They are kept here for reuse,
-/// because a file may be a pipe, which can be read only once.
+/// The secrets read from `--secret-file` and `--authorization-file`. They are read once and reused
+/// if an update is retried, because a file may be a pipe, which cannot be read twice.
 #[derive(Clone)]
 struct Secrets {
     signing: Option<Secret>,
@@ -373,9 +373,10 @@ async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected,
     Ok(total_counts)
 }
 
-/// Prints how many events a request affected, followed by `action_text`. `id_count` is the number
-/// of event ids in the request. Fails if any of those events is no longer in the change log, or was
-/// not in `required_state`, such as "parked".
+/// Prints how many events a request affected, followed by `action_text`. Fails if a selected event
+/// is no longer in the change log. Also fails if the request named `id_count` ids and fewer events
+/// matched. `required_state`, such as "parked", is the state that a matching event must have; it is
+/// used only in the error message.
 fn report_affected(
     affected_counts: Affected,
     (id_count, required_state): (usize, &str),

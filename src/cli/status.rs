@@ -137,9 +137,9 @@ fn print_verdict(verdict: &Verdict) {
         ));
     }
 
-    // `verdict.causes` lists both faults and mere changes in a request rate (`Impact::Changed`). If
-    // there is a fault, hide the rate changes, because the user would assume that they caused the
-    // fault.
+    // `verdict.causes` lists faults, and also changes in a request rate (`Impact::Changed`). If
+    // there is a fault, hide the rate changes. Shown next to the fault, they would look like its
+    // cause.
     let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
     let causes = verdict
         .causes

@@ -86,8 +86,8 @@ pub struct ImportArguments {
     pub file: PathBuf,
     /// The field to use as the key; `A,B` joins several fields, and `:row` uses the row number. For
     /// JSON, give a path such as `device.serial`, or `results[].id` if the rows are in the array
-    /// `results` [default: the first column of CSV; NDJSON must then be in the format of `ringfort
-    /// export`]
+    /// `results`. Without this option, NDJSON must be in the format that `ringfort export` writes
+    /// [default: the first column of CSV]
     #[arg(long, value_name = "FIELD")]
     pub key: Option<String>,
     /// The format of the file [default: detected from its extension, or from its content if it has

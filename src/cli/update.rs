@@ -1,5 +1,5 @@
 //! `ringfort update` upgrades all machines to another release, one at a time, and shows the
-//! progress. This process is called a rollout.
+//! progress. Such a rolling upgrade is called a rollout.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -133,8 +133,8 @@ async fn send_action(client: &Client, action: &str) -> Result<Value, Failure> {
         .await
 }
 
-/// Requests a rollback. If a rollout is prepared but has not begun, the node cancels that rollout
-/// instead of rolling back. This function warns the user of that.
+/// Requests a rollback. If a rollout is prepared but has not begun, the request only cancels that
+/// rollout. In that case, this function tells the user so.
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
     let UpdateView {
         update: rollout,

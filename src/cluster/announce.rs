@@ -27,8 +27,8 @@ pub enum AdvertisedAddresses {
 
 impl AdvertisedAddresses {
     /// Returns the addresses as `host:port`. The list is empty if this machine currently has no
-    /// address that other nodes could use. `floating_ips` are left out, because they can move to
-    /// any other node of the cluster.
+    /// address that other nodes could use. The machine's addresses in `floating_ips` can move to
+    /// any other node, so they are returned only as a last resort.
     pub fn addresses(&self, floating_ips: &[IpAddr]) -> Vec<String> {
         match self {
             Self::Fixed(addresses) => addresses.clone(),
@@ -124,9 +124,10 @@ impl Membership {
         result
     }
 
-    /// Sends this node's addresses directly to all members while its announcement is uncommitted.
-    /// If both this node and the Raft leader have changed addresses, neither can reach the other. A
-    /// member whose address is unchanged can then relay the new addresses between them.
+    /// Sends this node's addresses directly to all members, if the control state does not have its
+    /// announcement yet. The announcement may be unable to commit: if both this node and the Raft
+    /// leader have changed addresses, neither can reach the other. A member whose address is
+    /// unchanged can then relay the new addresses between them.
     fn broadcast_addresses(&self, declaration: &NodeDeclaration) {
         let is_pending = self
             .pending_changes(declaration)
@@ -148,9 +149,9 @@ impl Membership {
     }
 
     /// Sends this node's addresses to one-way peers, which accept connections from this node but
-    /// never connect back. Such a peer dials a wrong address, perhaps one announced by a temporary
-    /// clone of this node. The peer cannot learn the right address from the control state, because
-    /// updating that state needs the very connections that are missing.
+    /// never connect back. Such a peer has a wrong address for this node, perhaps one that a
+    /// temporary clone of this node announced. Correcting the address in the peer's control state
+    /// may be impossible, because that update depends on the missing connections.
     fn notify_one_way_peers(&self, declaration: &NodeDeclaration) {
         let notice = Notice::AnnounceAddresses {
             addresses: declaration.addresses.clone(),

@@ -3,9 +3,12 @@
 //!
 //! A node has two journals (write-ahead logs): the data journal and the control (Raft) journal. A
 //! journal's position is the sequence number of its last durable group commit. Nodes report their
-//! positions to their peers. At startup, a node compares its positions with those that its peers
-//! last saw. A journal is unverified until that comparison is complete. The comparison logic is in
-//! `proto::cluster::durability`, and one long-lived task drives it.
+//! positions to their peers.
+//!
+//! At startup, a node compares its positions with those that its peers last saw. If a peer saw a
+//! later position, the node has lost writes. Until the comparison is complete, the journal and the
+//! node are *unverified*. The comparison logic is in `proto::cluster::durability`, and one
+//! long-lived task drives it.
 //!
 //! Invariants:
 //! - An unverified node is not [serving](Cluster::is_serving). It does not acknowledge writes,
@@ -56,13 +59,16 @@ const ALL_PEERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between checks while a journal is unverified or being refilled.
 const ACTIVE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the peers' journal positions are saved, if they changed. A save writes and syncs one
-/// small file, and no request waits for it. Positions newer than the last save are only in memory.
-/// If a peer loses such recent writes, the loss goes unnoticed only if every other node also loses
-/// its unsaved record of that peer's position.
+/// small file, and no request waits for it.
+///
+/// Positions newer than the last save are only in memory. That is enough in most cases: a peer's
+/// loss of such recent writes goes unnoticed only if all other nodes lose their unsaved positions
+/// too.
 const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The positions of both journals when this process started. A journal that an earlier run left
-/// unverified retains the start position of that earlier run.
+/// The positions of both journals when this process started. If an earlier run of the process ended
+/// before a journal was verified, that journal's position is the one at the start of the earlier
+/// run.
 #[derive(Debug, Clone, Copy)]
 pub struct StartPositions {
     /// The incarnation number of this run, which increases with each start of the process.
@@ -115,8 +121,8 @@ pub struct Durability {
     wakeup: Notify,
     /// The refill's progress at the last check, as `(refilled partitions, total partitions)`.
     refill_progress: Mutex<(usize, usize)>,
-    /// A refill first prunes (drops) the keys that this node does not own. This is the layout
-    /// version for which pruning last finished.
+    /// The layout version under which a refill last finished pruning, which drops the keys that
+    /// this node does not own. A refill prunes before it copies any partition.
     pruned_layout_version: Mutex<Option<u64>>,
 }
 
@@ -206,8 +212,8 @@ impl Durability {
         let last_data_group = self.store.journal().durable_group();
         let last_control_group = self.control.raft.durable_journal_group();
 
-        // After a loss, a journal has its data back shortly before it gets a new id. Omit its
-        // position until it has that id. Peers would treat a report under the old id as another
+        // Omit a journal's position while a loss is recorded for it. The refill ends shortly before
+        // the journal gets its new id, and peers would treat a report under the old id as another
         // loss.
         let (data_journal, control_journal) = self.cluster.durability.read(|saved| {
             (
@@ -375,9 +381,9 @@ impl Durability {
         Some(assignment.refill_sources(local_node, &view.state.all_bucket_quorums()))
     }
 
-    /// Returns the remaining replicas of a partition if they are too few to guarantee that they
-    /// hold every acknowledged write. A refill from them is called partial. Returns `None` if a
-    /// complete refill is possible.
+    /// Returns the sources for a partial refill of a partition, or `None` if a complete refill is
+    /// possible. A refill is partial if the remaining replicas are too few to be sure to hold every
+    /// acknowledged write.
     pub(crate) fn partial_refill_sources(
         &self,
         view: &View,

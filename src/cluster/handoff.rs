@@ -122,12 +122,12 @@ impl PullRate {
 pub struct HandoffDriver {
     pulls: BTreeMap<PartitionId, PullTask>,
     /// Partitions for which this node already has some data. When the owner list of such a
-    /// partition changes, the node pulls only the differences. A finished pull counts even if the
-    /// owner list changed again before the pull was reported.
+    /// partition changes, the node pulls only the differences. A partition is in this set after any
+    /// finished pull, even one that was never reported to the Raft group.
     held_partitions: BTreeSet<PartitionId>,
-    /// The inputs of the last tick, if it found nothing to pull:
-    /// `(Raft log index, is refilling, merged partitions)`. A node is refilling while it copies
-    /// lost data back from other owners.
+    /// The inputs of the last tick, or `None` if that tick found something to pull. They are the
+    /// Raft log index, whether the node is refilling, and the merged partitions. A node is
+    /// refilling while it copies lost data back from other owners.
     last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     limiter: Arc<PullLimiter>,
     /// The task that drops unowned keys before a refill.
@@ -138,17 +138,18 @@ pub struct HandoffDriver {
     /// `(layout version, number of unsynced owners)` at the last successful drop of unowned
     /// partitions. An owner is unsynced until it reports that it has pulled its partition.
     ///
-    /// The version alone cannot show when to drop again. A partition can switch to its new owners
-    /// while one of them is still unsynced, and that owner's later report does not change the
-    /// version.
+    /// A change of either value triggers another drop. The version alone is not enough. A partition
+    /// can switch to its new owners while one of them is still unsynced. When that owner reports,
+    /// more data may become droppable, but the version stays the same.
     last_drop_inputs: Option<(u64, usize)>,
     /// The task that drops unowned partitions. On success it returns the new value of
     /// `last_drop_inputs`. That value is captured when the task starts, so a later change of the
     /// inputs triggers another drop.
     drop_task: Option<JoinHandle<Option<(u64, usize)>>>,
-    /// Before dropping keys, this node switches to a new actor (its writer id in version vectors).
-    /// This is the layout version of the last switch. One switch per version is enough, because
-    /// under that version the node never writes to the keys that it drops.
+    /// The layout version under which this node last switched to a new actor (its writer id in
+    /// version vectors). The node must switch before it drops keys: see `drop_moved_keys`. One
+    /// switch per version is enough, because the node writes to none of the dropped keys while that
+    /// version is in force.
     actor_renewal_version: Arc<Mutex<Option<u64>>>,
 }
 
@@ -389,9 +390,9 @@ impl HandoffDriver {
             }
 
             let Some(sources) = needed_sources else {
-                // Retain a finished pull while the partition is still moving, because another
-                // layout change may replace the owner list. The partition must then be pulled
-                // again, and the finished pull shows that this node already has data.
+                // No pull is needed now. But retain a finished pull while the partition is still
+                // moving. If another layout change replaces the owner list, the next pull learns
+                // from the finished one that this node already has data.
                 if assignment.next.is_none() || !has_ended {
                     self.pulls.remove(&partition);
                 }

@@ -290,9 +290,10 @@ fn join_instructions(token: &str, listeners: &[Listen], is_packaged: bool) -> (S
         )
     };
 
-    // Assume that the new machine gets the program as this machine did: from a package or as a
-    // download. If `listeners` is empty, this node listens only on loopback. In that case assume
-    // that all nodes run on one machine, with `ringfort run` rather than as installed services.
+    // The command assumes that the new machine is set up like this one. So it runs the packaged
+    // program if this machine has the package, and otherwise a downloaded file. An empty
+    // `listeners` means that this node listens only on loopback. All nodes are then assumed to
+    // share one machine, where they start with `ringfort run` and are not installed as services.
     let install_command = if is_packaged {
         "ringfort install"
     } else {

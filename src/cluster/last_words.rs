@@ -59,8 +59,8 @@ pub fn send_exit_notice(reason: &str) {
             }
 
             if has_peers {
-                // Parking keeps `done_sender` alive, so the caller waits for the whole timeout. The
-                // async runtime sends the notices in that time.
+                // The notices are only queued so far. Park without dropping `done_sender`, so that
+                // the caller waits for the whole timeout while the async runtime sends them.
                 thread::park();
             }
             drop(done_sender);
@@ -123,9 +123,9 @@ impl PeerExits {
     }
 
     /// Records a crash report, and returns a description of the crash and its cause. The
-    /// description is a phrase to follow the node's name, such as "failed: …". Some reports only
-    /// guess the cause. For those, the node's exit notice provides the description, if one was
-    /// received. Returns `None` if an earlier report covered this exit.
+    /// description is a phrase to follow the node's name, such as "failed: …". If the report only
+    /// guesses the cause and an exit notice was received, the notice provides the description.
+    /// Returns `None` if an earlier report covered this exit.
     pub fn record_crash_report(&self, report: &Report) -> Option<(String, CrashCause)> {
         let cause = report.summary().cause();
         let Report {
@@ -160,13 +160,14 @@ impl PeerExits {
         }
     }
 
-    /// Returns the stored record of the exit that `report` describes. Matching needs the start time
-    /// of the process that exited (`since_ms`). Only a report that guesses the cause has that time.
+    /// Returns the stored record of the exit that `report` describes. Matching needs `since_ms`,
+    /// the start time of the process that exited. A report has that field only if it guesses the
+    /// cause of the crash, so other reports never match.
     ///
-    /// Clocks differ between machines, so an exit notice is matched by durations. The time since
-    /// its arrival must be less than `run_age_ms`, the time from the process's start to the
-    /// report's creation. If the report arrives late and the process ran only briefly, the notice
-    /// may fail to match.
+    /// An exit notice matches if it arrived after that process started. Clocks differ between
+    /// machines, so the check compares durations: the notice's age must be less than `run_age_ms`,
+    /// the time from the process's start to the report's creation. If the report arrives late and
+    /// the process ran only briefly, the notice may fail to match.
     fn recorded_exit_for(&self, report: &Report) -> Option<PeerExit> {
         let run_start_ms = report.since_ms?;
         let run_age_ms = report.id.created_ms().saturating_sub(run_start_ms);

@@ -106,9 +106,9 @@ impl Ring {
         key: &IndexKey,
     ) -> OwnerView {
         let assignment = view.assignment(key.partition());
-        // A partition has a current owner list, and a next one while it is moving. A list may be
-        // longer than the bucket's replica count. Only its first owners then store the bucket.
-        // Report a list only if `owner` is among those.
+        // A partition has a current owner list, and a next one while it is moving. A bucket with
+        // `n` replicas is stored only on the first `n` owners of each list. Report a list only if
+        // `owner` is among its first `n`.
         let is_replica_by_list: Vec<bool> = assignment
             .write_quorums(replication)
             .map(|quorum| quorum.owners.contains(&owner))

@@ -99,7 +99,8 @@ pub struct MemberView {
     /// machine joins. `reason` then explains the wait.
     #[serde(skip)]
     pub awaits_third_node: bool,
-    /// Whether the node is `down` only because it was admitted a moment ago.
+    /// Whether the node is `down` only because it was just admitted and its first message has not
+    /// arrived yet.
     #[serde(skip)]
     pub is_arriving: bool,
 }
@@ -564,8 +565,9 @@ impl Gossiper {
         self.report_higher_incarnation(from);
     }
 
-    /// A node's incarnation number must rise with each start. Notifies a peer if one of its earlier
-    /// runs had a higher number than its current run. The peer then restarts with a higher number.
+    /// A node's incarnation number must rise with each start. Notifies the peer `node` if one of
+    /// its earlier runs had a higher number than its current run. The peer then restarts with a
+    /// higher number.
     fn report_higher_incarnation(&self, node: NodeId) {
         let Membership {
             cluster, control, ..
@@ -625,8 +627,8 @@ impl Gossiper {
     }
 
     /// Forgets the nodes that the control state (the metadata that Raft replicates) lists as
-    /// removed. A node that the control state does not list at all stays connected. The local state
-    /// may be outdated, and that node may deliver a newer one.
+    /// removed. A node that the control state does not list at all stays connected. This node's
+    /// copy of the control state may be outdated, and the unlisted node may deliver a newer copy.
     fn forget_removed_nodes(&mut self) {
         let state = self.membership.control.view().state.clone();
         for node in self.peers.peer_ids() {
@@ -694,8 +696,9 @@ impl Gossiper {
                 .for_level(view.state.level().max(FormatLevel::of_release(
                     view.state.oldest_possible_release(),
                 ))),
-            // The digests are hashes of this node's state, which peers compare with their own.
-            // Recompute `members_digest`, because it changes more often than the others.
+            // The digests are hashes of this node's state, which peers compare with their own. They
+            // come from the load report, which may be seconds old. Recompute `members_digest`,
+            // because it changes more often than the other digests.
             digests: load_report.digests.map(|digests| StateDigests {
                 members_digest: digest_of_members(
                     &view.state,

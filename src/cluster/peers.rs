@@ -1,5 +1,5 @@
-//! Implements two messaging traits over the connections to its peers. [`PeerTransport`] carries
-//! requests, and [`RaftTransport`] carries Raft messages.
+//! Implements two messaging traits over this node's connections to its peers. [`PeerTransport`]
+//! carries requests, and [`RaftTransport`] carries Raft messages.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -24,8 +24,9 @@ pub type GossipMessage = (NodeId, Vec<u8>);
 pub struct PeerLanes {
     /// The transport, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// Records the durable journal positions that peers attach to their Raft responses. The
-    /// positions are used to detect lost writes. The field is set once the node has started.
+    /// Receives the positions that peers attach to their Raft responses: how far each peer's
+    /// journal (write-ahead log) is durable. They are used to detect lost writes. The field is set
+    /// once the node has started.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 

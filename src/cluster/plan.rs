@@ -298,8 +298,9 @@ impl Ring {
             .await
     }
 
-    /// Removes a node that is permanently down. Refuses if the node may return, if too few live
-    /// voters would remain, or if acknowledged writes would be lost.
+    /// Removes a node that is permanently down. Refuses if too few live voters would remain. Also
+    /// refuses if the node may return or acknowledged writes would be lost, unless `removal`
+    /// confirms that risk.
     pub async fn remove(
         &self,
         caller: &Caller,
@@ -340,8 +341,8 @@ impl Ring {
         }
     }
 
-    /// Fails if the node may still return. Removal is permanent, so a machine that is only
-    /// restarting must not be removed.
+    /// Fails if the node is up, or if it may still return and `gone_for_good` is not set. Removal
+    /// is permanent, so a machine that is only restarting must not be removed.
     async fn check_will_not_return(
         &self,
         node: NodeId,
@@ -375,9 +376,9 @@ impl Ring {
             .map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// Whether the node has logged nothing for `NODE_LOST_AFTER`. Its peers store copies of its
-    /// log, and the check reads those. Unlike the failure detector, this works even if this node
-    /// has only just started.
+    /// Whether the node has logged nothing for `NODE_LOST_AFTER`, according to the copies of its
+    /// log that its peers store. Unlike the failure detector, this check works even if the local
+    /// node has only just started.
     async fn has_stopped_logging(&self, node: NodeId) -> bool {
         let newest_log_time = (self.find_last_log_time)(node).await;
         // RFC 3339 strings with the same time zone and length sort chronologically.
@@ -387,9 +388,9 @@ impl Ring {
     }
 
     /// Fails if the node is restarting or went down recently, unless `gone_for_good` is set. Such a
-    /// node will probably come back, and would then have to hand over all its data. A node that has
-    /// been down for a long time may be replaced. So may a running node, which hands its data to
-    /// other nodes before it leaves.
+    /// node will probably come back, and replacing it would move all its data needlessly. A node
+    /// that has been down for a long time may be replaced. So may a running node, which hands its
+    /// data to other nodes before it leaves.
     pub(crate) fn check_replaceable(
         &self,
         node: NodeId,
@@ -565,8 +566,8 @@ fn removed_owners(state: &State) -> Vec<NodeId> {
 /// Counts the partitions whose recovery needs `node`: another owner has lost its data, and cannot
 /// get all of it back without `node`.
 ///
-/// This check cannot be part of the Raft state machine. Nodes on older releases lack the check but
-/// apply the same log, and all nodes must reach the same result for a removal.
+/// This check cannot be part of the Raft state machine, in which all nodes must reach the same
+/// result. Older releases lack the check, so they would apply a removal that newer ones refuse.
 fn count_recoveries_needing(state: &State, node: NodeId) -> usize {
     let bucket_quorums = state.all_bucket_quorums();
     let remains_member = |owner| owner != node && state.member(owner).is_some();

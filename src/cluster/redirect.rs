@@ -126,8 +126,8 @@ fn peer_load_if_serving(peer_state: &PeerState) -> Option<u8> {
 }
 
 /// Builds a candidate. Returns `None` if the member has no URL or is drained (set to accept no
-/// devices). The replicated cluster state shows a drain earlier than gossip does, so the drain is
-/// read from `member`.
+/// devices). The drain is read from `member`, because the replicated cluster state shows it earlier
+/// than gossip does.
 fn candidate_unless_drained(node: NodeId, member: &Member, load_percent: u8) -> Option<Candidate> {
     let url = member.url.clone()?;
     if active_drain_of(member).is_some() {

@@ -3,7 +3,8 @@
 //! decisions. The main submodules are:
 //!
 //! - `scrub` checks the disk.
-//! - `compare` finds and repairs differing keys, and `answer` responds to its requests on the peer.
+//! - `compare` finds and repairs the keys that differ from a peer's copy. `answer` is the peer's
+//!   side of that exchange.
 //! - `tombstones` purges deleted keys.
 //! - `view` reports this node's progress, and `nodes` reports the progress of all nodes.
 //!
@@ -173,9 +174,10 @@ impl Repair {
         })
     }
 
-    /// Waits until the Merkle trees include all durable writes, so that only writes in flight can
-    /// make the trees of two healthy owners differ. Returns `None` if the storage index does not
-    /// catch up in time. The wait is short, so that a requesting peer does not time out.
+    /// Waits until the storage index, and with it the Merkle trees, includes all durable writes.
+    /// Only writes in flight can then make the trees of two healthy owners differ. Returns `None`
+    /// if the index does not catch up in time. The wait is short, so that a requesting peer does
+    /// not time out.
     async fn wait_for_index(&self) -> Option<()> {
         let durable_sequence = self.store.journal().durable_sequence();
         if self.store.index_progress().applied_sequence() >= durable_sequence {

@@ -146,10 +146,10 @@ impl Restarts {
         self.restart_trigger.send_replace(true);
     }
 
-    /// Restarts this machine with an incarnation number above `earlier_incarnation`, which an
-    /// earlier run used. Does nothing if the saved number is already at least that high. The number
-    /// must rise with each start, so peers ignore the current process while its number is lower.
-    /// Stopping an ignored process harms no peer, so the restart needs no safety check.
+    /// Restarts this machine with an incarnation number above `earlier_incarnation`, the number of
+    /// an earlier run. Does nothing if the saved number is already at least that high. Peers expect
+    /// the number to rise with each start, and ignore a process whose number is lower. They already
+    /// ignore this process, so the restart needs no safety check.
     pub fn restart_above_incarnation(self: &Arc<Self>, earlier_incarnation: u64) {
         if self
             .cluster
@@ -182,8 +182,8 @@ impl Restarts {
     }
 
     /// Whether the cluster can serve requests without this node. This is stricter than
-    /// [`Self::check_restart`]: the result is false for a cluster that has no spare replica even
-    /// with all nodes up.
+    /// [`Self::check_restart`], which also allows a restart if the cluster has no spare replica
+    /// even with all nodes up.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
         let mut other_nodes = self.cluster.serving_nodes();
@@ -256,9 +256,9 @@ impl Restarts {
 
     /// Delays a stopping Raft leader until all peers know its last commit.
     ///
-    /// Without the delay, an up-to-date peer could send requests to a lagging peer. The lagging
-    /// peer must catch up with the sender's Raft log before it responds, which it cannot do until a
-    /// new leader is elected. Those requests would time out.
+    /// Without the delay, some peers could lag behind in the Raft log until a new leader is
+    /// elected. A node responds to a request only after it has caught up with the sender's log
+    /// position, so requests to those peers would time out.
     pub async fn wait_for_peers_to_catch_up(&self) {
         let local_node = self.cluster.identity.node;
         let is_leader = self.control.raft.leader() == Some(local_node);

@@ -165,10 +165,12 @@ impl Config {
         Ok(config)
     }
 
-    /// Whether this is the installed service and `backup_dir` is under /tmp or /var/tmp. systemd
-    /// gives the service private versions of those directories, and deletes them at each stop
-    /// (`PrivateTmp`). The installed service is recognised by its data directory, so that the check
-    /// also works outside systemd, in `ringfort config check`.
+    /// Whether this is the installed service and `backup_dir` is under /tmp or /var/tmp. Backups
+    /// there would be lost: systemd gives the service private versions of those directories
+    /// (`PrivateTmp`), and deletes them at each stop.
+    ///
+    /// The installed service is recognised by its data directory. So the check also works in
+    /// `ringfort config check`, which does not run under systemd.
     fn has_backups_in_private_tmp(&self) -> bool {
         let is_in_tmp = ["/tmp", "/var/tmp"]
             .iter()
@@ -257,7 +259,7 @@ impl Config {
         environment: impl Iterator<Item = (OsString, OsString)>,
     ) -> Result<(), ConfigError> {
         for (variable, value) in environment {
-            // A name that is not UTF-8 belongs to another program's variable, so skip it.
+            // Skip a variable whose name is not UTF-8, because it cannot be one of Ringfort's.
             let Ok(variable) = variable.into_string() else {
                 continue;
             };
@@ -420,8 +422,8 @@ impl Config {
         })
     }
 
-    /// The paths of the operator's own certificate and key, if both are set. Fails if a value is
-    /// `credential:NAME` and the service manager has not passed that credential.
+    /// The paths of the TLS certificate and key that the operator supplies, if both are set. Fails
+    /// if a value is `credential:NAME` and the service manager has not passed that credential.
     pub fn tls_files(&self) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
         let resolve_key_path = |name: &str| {
             file::resolve_path(self.value(name))

@@ -16,8 +16,7 @@ use ringfort_proto::privacy;
 /// directory.
 pub const BACKUPS_IN_DATA_DIR: &str = "backups";
 /// The value of `backup_dir` that turns backups off. It also works on machines that still run
-/// release 0.5.0. That release takes "off" for a relative path, ignores it, and so creates no
-/// backups.
+/// release 0.5.0. That release ignores a relative path such as "off", and so creates no backups.
 pub const BACKUPS_OFF: &str = "off";
 /// The directory inside the data directory that holds the backups while `backup_dir` is not set.
 pub const DEFAULT_BACKUP_DIR: &str = "default-backups";
@@ -30,8 +29,9 @@ pub struct KeyGroup {
     pub keys: &'static [&'static str],
 }
 
-/// Security keys that only a machine's owner may set. They limit the power of the cluster's admins
-/// over the machine: which servers it calls, which files it reads and which code it runs.
+/// Security settings that only the system user who owns a node may change. They limit what the
+/// cluster's admins can make a machine do: which servers it calls, which files it reads and which
+/// code it runs.
 pub const GUARDS: KeyGroup = KeyGroup {
     name: "guards",
     keys: &[
@@ -199,8 +199,8 @@ pub fn is_pem(value: &str) -> bool {
     value.contains(PEM_START)
 }
 
-/// Removes passwords and signatures from the URLs in `value`. Returns `None` if `key` is a password
-/// key, whose whole value is secret.
+/// Removes passwords and signatures from the URLs in `value`. Returns `None` if the whole value is
+/// secret, as for `mail_password`.
 pub fn redacted_value(key: &str, value: &str) -> Option<String> {
     if is_password(key) {
         None

@@ -1,6 +1,6 @@
 //! Adapts command-line messages for the web console. A flag becomes the matching form field. A
 //! command becomes the name of the equivalent page, followed by the command in parentheses. The
-//! command shows the user which action on that page is meant.
+//! command is kept because it tells the user which action on that page is meant.
 
 use crate::form::{self, stale};
 use crate::show;

@@ -70,7 +70,8 @@ struct AppPage {
     /// The lasting changes (not brief spikes) in the metrics that concern the app.
     lasting_changes: Vec<LastingChange>,
     /// A bucket that could lose data if the app starts after a restore from a backup. The bucket is
-    /// replicated to a second cluster, where the app's restored state could overwrite newer values.
+    /// replicated to a second cluster, which may hold newer values. The app would resume from its
+    /// older, restored state and could overwrite them.
     endangered_bucket: Option<String>,
     charts: Charts,
     /// The calls to each function that the app exports.

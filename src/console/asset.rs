@@ -124,9 +124,9 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
         .any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
 }
 
-/// Returns the media type of a file, or `None` if the file is not served. Two kinds of file are not
-/// served by name: files for developers, and precompressed copies of large files (`.gz`, created
-/// with `gzip -9n`).
+/// Returns the media type of a file, or `None` if the file is not served. Files for developers are
+/// never served. Precompressed copies of large files (`.gz`, created with `gzip -9n`) are served
+/// only under the original file's name.
 fn media_type(name: &str) -> Option<&'static str> {
     match name.rsplit('.').next() {
         Some("css") => Some("text/css; charset=utf-8"),

@@ -126,7 +126,8 @@ impl ChartBuilder {
     }
 
     /// Draws three charts: call rate, failure rate and mean latency. Each entry of `lines` has a
-    /// label and a filter, and becomes one line in each chart. Entries without calls are omitted.
+    /// label and a filter, and becomes one line in each chart. Entries without calls are omitted,
+    /// as are all entries after the sixth.
     pub fn charts(&self, title: &'static str, lines: &[(&str, SeriesFilter<'_>)]) -> Charts {
         self.charts_with_extra_failures(title, lines, None)
     }

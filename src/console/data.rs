@@ -45,8 +45,9 @@ pub mod upload;
 pub mod value;
 pub mod wizard;
 
-/// The size budget for the variable content of a key's page: URLs, values and editor. A page may
-/// load 150 KiB in total. The styles, scripts and common markup take about 75 KiB of that.
+/// The size budget for the variable content of a key's page: URLs, values and editor. A whole page,
+/// including its assets, must stay within 150 KiB. The styles, scripts and common markup take about
+/// 75 KiB of that.
 const KEY_PAGE_BUDGET_BYTES: usize = 72 * 1024;
 
 /// The list of buckets.

@@ -78,10 +78,9 @@ impl FieldNames {
         self.parse_edited_form(form, &Fields::default())
     }
 
-    /// Like [`Self::parse_form`], but an unchanged field keeps its exact stored text. For example,
-    /// a sheet or column name in a spreadsheet may end in a space or contain a line break. The
-    /// submitted text would lose both: this parser trims spaces, and a browser's input field drops
-    /// line breaks.
+    /// Like [`Self::parse_form`], but an unchanged field keeps its exact stored text. The submitted
+    /// text may differ from it, because this parser trims spaces and a browser's input field drops
+    /// line breaks. Both can be significant, for example in the name of a spreadsheet column.
     pub fn parse_edited_form<T: DeserializeOwned>(
         &self,
         form: &Form,

@@ -110,8 +110,8 @@ impl Dispatcher {
         let caller = &original_request.context.caller;
         check_access(caller, renderable_route(url).ok_or_else(not_a_page_error)?)?;
 
-        // Keep the original URI's authority, because HTTP/2 sends the host there and not in a
-        // header.
+        // Keep the original URI's authority (host and port), because an HTTP/2 request has no
+        // `Host` header.
         let mut uri_parts = original_request.uri.clone().into_parts();
         uri_parts.path_and_query = Some(
             url.parse::<PathAndQuery>()

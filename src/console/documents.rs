@@ -392,8 +392,8 @@ impl DocumentPage {
             .cloned();
 
         let last_staged_number = staged.iter().map(|entry| entry.version).max();
-        // Make saves conditional on the highest number among the current and staged versions. Every
-        // save changes that number, so a concurrent edit is detected.
+        // Every save changes the highest number among the current and staged versions. Make saves
+        // conditional on that number, so that a concurrent edit is detected.
         self.base_version = last_staged_number
             .max(
                 current
@@ -515,10 +515,10 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
 /// Returns the version number that a change must be conditional on. This is normally
 /// `seen_version`, the number that the form was rendered with.
 ///
-/// If a newer version has been staged since then, returns 0 ("no version exists") to make the
-/// change fail. The Raft state machine would not detect this conflict, because it accepts the
-/// current version as a base even if a staged version exists. The staged version would later
-/// override the change without the user's knowledge.
+/// If a newer version has been staged since then, returns 0. That number means "the document must
+/// not exist", so the change fails with a conflict. Passing `seen_version` would not be enough: the
+/// Raft state machine accepts the current version as a base even if a staged version exists. The
+/// staged version would then later override the change without the user's knowledge.
 fn effective_base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
     let state = node.control.state();
     let now_ms = node.cluster.earliest_time_ms();
@@ -544,9 +544,9 @@ pub async fn change(
 ) -> HandlerResult {
     let name = name_of(&uri)?;
 
-    // The form that edits one routing rule must skip `with_conflict_check` below. The middleware
-    // has already checked that this form is not stale, and has made its write conditional on the
-    // state that was checked.
+    // Handle the form for one routing rule before the call to `with_conflict_check`. For this form,
+    // the middleware has already run a staleness check, and has made the write conditional on the
+    // state that it checked. That condition must not be replaced.
     if name == routes::DOCUMENT_NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &context, &form)).await;
     }

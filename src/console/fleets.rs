@@ -105,7 +105,7 @@ impl FleetsPage {
     }
 
     /// Builds the new fleet definition from the form. Fields that the user did not change keep
-    /// their stored values. Parsing such fields again could alter them, because the form shows the
+    /// their stored values. Parsing the submitted text could alter those values: the form shows the
     /// write quota (`volume`) rounded, and the parser trims the access patterns.
     fn edited_definition(&self, form: &Form) -> Result<Document, Problem> {
         let mut definition = parse_definition(form)?;

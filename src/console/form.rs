@@ -55,8 +55,8 @@ const LARGE_FORM_LIMITS: [(&str, usize); 9] = [
 ];
 
 /// The maximum number of fields in a form. The size limit alone is not enough, because a parsed
-/// field takes more memory than its encoded size. The console's largest form has three fields for
-/// each of forty JSON properties.
+/// field takes more memory than its encoded size. The console's largest form needs about 120
+/// fields: it edits a JSON object of up to 40 members, with three fields per member.
 const FIELDS_MAX: usize = 160;
 
 /// The names and values of a form's fields, in the order of submission.

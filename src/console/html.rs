@@ -14,7 +14,7 @@ use ringfort_base::sort;
 use ringfort_http::problem::Problem;
 
 /// The tags that are parsed into [`Element`]s: those needed to edit links and forms. All other tags
-/// are treated as plain text.
+/// are copied to the output unchanged.
 const TRACKED_TAGS: [&str; 11] = [
     "a", "button", "details", "div", "fieldset", "form", "input", "main", "option", "select",
     "textarea",

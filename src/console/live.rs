@@ -1,14 +1,14 @@
-//! `/live`: server-sent events that keep an open page up to date. The stream sends one round of
-//! updates, called a *beat*, each time the node samples its metrics. Each beat renders the
-//! console's header, and the page whose URL is in the `page` query parameter. The stream ends when
-//! the node stops or the user loses a right.
+//! `/live`: server-sent events that keep an open page up to date. Each time the node samples its
+//! metrics, the stream sends a batch of updates that ends in a heartbeat event, `beat`. For each
+//! batch, it renders the console's header and the page whose URL is in the `page` query parameter.
+//! The stream ends when the node stops or the user loses a right.
 //!
 //! | event | data |
 //! |---|---|
 //! | `frame` | the HTML of the header, if it has changed |
 //! | `main` | the HTML inside the page's `<main>` element, if it has changed |
 //! | `problem` | why the page cannot be rendered; empty once rendering succeeds again |
-//! | `beat` | the current time; the last event of each beat |
+//! | `beat` | the current time; the last event of each batch |
 //! | `end` | the user has lost a right, so the browser must reload the page |
 
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ use ringfort_proto::access::scope::Need;
 /// How long a browser waits before it connects again, in milliseconds.
 const RECONNECT_DELAY_MS: u32 = 2000;
 
-/// The part of the console's header that is updated at each beat.
+/// The part of the console's header that the stream keeps up to date.
 #[derive(Template)]
 #[template(path = "frame.html")]
 struct LiveHeader {
@@ -51,7 +51,7 @@ struct LiveStream {
     page_url: Option<String>,
     /// The data last sent for each kind of event. Unchanged data is not sent again.
     last_sent: BTreeMap<&'static str, String>,
-    /// Counts the node's metric samples. Each increment triggers a beat.
+    /// Counts the node's metric samples. Each increment triggers a batch of updates.
     sample_counter: watch::Receiver<u64>,
     has_ended: bool,
     /// Counts this stream towards the limit on open live streams.
@@ -102,8 +102,8 @@ pub(crate) async fn stream(
 }
 
 impl LiveStream {
-    /// Waits for the next beat and returns its events, or `None` when the stream has ended. The
-    /// first call does not wait.
+    /// Waits for the next metric sample and returns a batch of events, or `None` when the stream
+    /// has ended. The first call does not wait.
     async fn next_beat(&mut self) -> Option<String> {
         let mut events = String::new();
         if self.has_ended {

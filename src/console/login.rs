@@ -85,8 +85,8 @@ pub async fn sign_in_form(
     let next = page::safe_redirect_path(query.text("next")?.unwrap_or("/"));
 
     if context.is_htmx {
-        // The session has ended, so the htmx library was redirected here while it fetched a page
-        // fragment. Tell htmx to open the sign-in page as a full page, not as a fragment.
+        // The browser's htmx library requested a page fragment, and was redirected here because the
+        // session has ended. Tell htmx to open the sign-in page as a full page, not as a fragment.
         Ok(htmx_sign_in_redirect(&headers))
     } else if node.access.is_unclaimed() && !node.single_sign_on.is_configured() {
         Ok(page::see_other("/claim"))
@@ -182,9 +182,9 @@ pub async fn open_link(
     })
 }
 
-/// Whether a person opened the link directly, for example from the address bar, and not from
-/// another site. Browsers report the origin of a navigation in `Sec-Fetch-Site`. A request without
-/// that header counts as direct only if it comes from this machine.
+/// Whether a person opened the link from the address bar, a local program or the console itself,
+/// and not from another site. Browsers report the origin of a navigation in `Sec-Fetch-Site`. A
+/// request without that header counts as direct only if it comes from this machine.
 fn is_opened_directly(request: &Request) -> bool {
     let fetch_site = request
         .headers()

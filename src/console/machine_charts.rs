@@ -283,7 +283,7 @@ pub async fn charts_of_machine(node: &Node, machine_id: NodeId) -> Charts {
     }
 }
 
-/// Builds one line for each of the first [`MACHINE_LINES_MAX`] machines.
+/// Builds one chart line for each of the first [`MACHINE_LINES_MAX`] machines.
 fn lines_by_machine(
     slot_samples: &BTreeMap<NodeId, SlotSamples>,
     names: &MachineNames,

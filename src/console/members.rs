@@ -161,16 +161,16 @@ pub enum Tone {
     Bad,
 }
 
-/// How an indicator presents a machine's liveness age: the time since the machine last went up or
-/// down.
+/// How an indicator presents a machine's age, which here is the time since the machine last went up
+/// or down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AgeMeaning {
     /// The machine is up, so the age is its uptime.
     Uptime,
     /// The machine does not respond, so the age is its downtime.
     Downtime,
-    /// The age is hidden. Beside a status such as draining or leaving, it would read as the
-    /// duration of that status, although it measures the time since the machine went up or down.
+    /// The age is hidden, because it is unrelated to the status. Beside a status such as
+    /// "draining", users would mistake the age for the duration of the drain.
     Unrelated,
 }
 
@@ -415,8 +415,9 @@ fn members_view(node: &Node, filter: &MemberFilter) -> MembersView {
 
 /// Builds the view of the page that `filter` selects. `all_rows` must be sorted by id.
 fn view_from_rows(mut all_rows: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
-    // Warn about a loopback-only machine only if another machine is reachable from other hosts. If
-    // all machines are loopback-only, they probably share a host or run behind proxies.
+    // Warn about a machine that listens only on loopback addresses, but only if another machine is
+    // reachable from other hosts. If all machines are loopback-only, that is probably intended:
+    // they share a host or run behind proxies.
     if all_rows.iter().any(|row| row.is_reachable) {
         for row in all_rows.iter_mut().filter(|row| row.is_loopback_only) {
             row.needs_attention = true;

@@ -17,8 +17,8 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
 
-/// The number of series per page. Series that were active in the last hour are listed first. Among
-/// the active and among the inactive series, those that count failures come first.
+/// The number of series per page. Series that were active in the last hour are listed before
+/// inactive ones. Within each of these two groups, series that count failures come first.
 const ROWS_PER_PAGE: usize = 50;
 
 #[derive(Template)]

@@ -65,8 +65,7 @@ struct OverviewView {
     /// Whether requests are refused because too few machines are up. The page then hides
     /// `verdict.causes`, because the alarms are more informative.
     lacks_quorum: bool,
-    /// Whether the deployed app has raised an alarm for any of its objects (instances of its
-    /// classes).
+    /// Whether the deployed app has raised an alarm about one of its stored objects.
     has_alarmed_objects: bool,
     workload: Workload,
     device_counts: DeviceCounts,
@@ -76,8 +75,8 @@ struct OverviewView {
     software_update: Option<RolloutView>,
     /// Whether this machine listens on loopback addresses only.
     is_loopback_only: bool,
-    /// Advice on how to become fault tolerant, and the path of the page where that is done. `None`
-    /// if the cluster can survive a machine failure, or already lacks a quorum.
+    /// Advice on how to make the cluster fault tolerant, and the path of the page on which to
+    /// follow it. `None` if the cluster can survive a machine failure, or already lacks a quorum.
     redundancy_advice: Option<(String, String)>,
     is_single_machine: bool,
     /// The name of a bucket that has only one replica, if there is such a bucket.
@@ -143,8 +142,8 @@ struct Totals {
     disk_forecast: String,
 }
 
-/// The setup checklist of a new cluster. It is hidden once all three hold: the cluster is in use,
-/// backups are configured, and alarm emails are configured.
+/// The setup checklist of a new cluster. It is hidden once the cluster is in use, and both backups
+/// and alarm emails are configured.
 struct SetupChecklist {
     /// The name of the first bucket, if there is one.
     first_bucket_name: Option<String>,

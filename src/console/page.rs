@@ -249,9 +249,9 @@ impl Page {
         title: impl Into<String>,
     ) -> Self {
         let may_observe = context.caller.may(Need::Observe) && !context.caller.is_limited();
-        // A caller whose token opens no page, such as a device, is not shown as signed in. A user
-        // with a browser session is always shown as signed in, because the user menu holds the
-        // links for signing out and changing the password.
+        // Do not show a caller as signed in if their token gives access to no page, as with a
+        // device. Always show a user with a browser session, who needs the user menu to sign out or
+        // to change the password.
         let shows_user = may_observe || context.caller.via == Via::Session;
         Self {
             title: title.into(),
@@ -349,8 +349,8 @@ impl Page {
         }
     }
 
-    /// Returns the tabs of this page's section. Returns `None` if the page belongs to no tab, like
-    /// the page of a single machine, or if the caller may not see the node's status.
+    /// Returns the tabs of this page's section. Returns `None` if the caller may not see the node's
+    /// status, or if the page belongs to no tab (for example, the page of a single machine).
     pub fn tabs(&self) -> Option<Tabs> {
         if !self.observes {
             return None;
@@ -440,8 +440,9 @@ pub fn to_html(template: &impl Template) -> Result<String, Problem> {
     })
 }
 
-/// Renders the result of a form as a snapshot (a page without live updates). The browser shows it
-/// at `url`, not at the URL of the page that contained the form.
+/// Renders the result of a form as a snapshot (a page without live updates). The middleware then
+/// redirects the browser to `url` to show it. By default, a result is shown at the URL of the page
+/// that contained the form.
 pub fn render_at_url(url: String, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(SnapshotUrl(url));
@@ -532,8 +533,8 @@ impl From<NodeError> for Refused {
 }
 
 impl IntoResponse for Refused {
-    /// Returns a response without a body. The middleware renders the error page later, because that
-    /// requires the node and the caller.
+    /// Returns a response without a body. The middleware renders the error page later, because
+    /// rendering needs the node and the caller, which are not available here.
     fn into_response(self) -> Response {
         let mut response = self.0.status.into_response();
         response.extensions_mut().insert(self);

@@ -1,9 +1,9 @@
 //! Reusable page fragments: the parts of the layout, and the most frequently used macros of
 //! `parts.html`. Each fragment is a separate askama template.
 //!
-//! A separate template is compiled only once, which keeps the binary small. In contrast, askama
-//! inlines a layout into every page, and a macro into every call site. Each fragment escapes its
-//! own values, so its output is [`HtmlSafe`].
+//! askama inlines a layout into every page, and a macro into every call site. A separate template
+//! is compiled only once, which keeps the binary small. Each fragment escapes its own values, so
+//! its output is [`HtmlSafe`].
 
 use askama::Template;
 use askama::filters::{HtmlSafe, Safe};

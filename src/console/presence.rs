@@ -32,8 +32,9 @@ struct PresencePage {
     /// One page of the recent departures.
     departures: Vec<Departure>,
     departure_count: u64,
-    /// The patterns that map this bucket's presence ids to devices, each with the name of its fleet
-    /// (group of devices). Empty if the caller may not see fleets.
+    /// The patterns that extract a device id from this bucket's presence ids, such as
+    /// `online/{id}/`. Each is paired with the name of its fleet (group of devices). Empty if the
+    /// caller may not see fleets.
     fleet_patterns: Vec<(String, IdPattern)>,
     /// The URL of this page, with only the parameters `bucket` and `prefix`.
     base_url: String,

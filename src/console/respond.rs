@@ -222,9 +222,10 @@ impl Responder {
         }
     }
 
-    /// Runs the handler of an edit form, unless the form is stale. A concurrent change after the
-    /// staleness check makes the write fail; the check and the handler are then retried. The
-    /// concurrent change may be a duplicate submission of the same edit.
+    /// Runs the handler of an edit form, unless the form is stale. If a concurrent change arrives
+    /// after the staleness check, the write fails, and both the check and the handler are retried.
+    /// A duplicate submission of an edit that has succeeded is not refused as stale, but gets the
+    /// same redirect again.
     async fn run_edit(
         &self,
         original_request: &OriginalRequest,
@@ -255,8 +256,9 @@ impl Responder {
                 Ok(base_state) => original_request.context.caller.based_on(base_state),
                 Err(problem) => {
                     // A duplicate submission can appear stale. For example, the first submission
-                    // sends `24h`, which is stored as `1d`. The duplicate's `24h` then differs from
-                    // the stored value, as if somebody else had changed it.
+                    // sends `24h`, which is stored as `1d`. The stored value has then changed since
+                    // the form was shown, and differs from the duplicate's `24h`. That looks like
+                    // somebody else's edit.
                     if let Some(response) = last_edit.replay_if_duplicate(edit_id()) {
                         return Ok(response);
                     }
@@ -435,9 +437,9 @@ pub fn postprocess_page(page_html: &str, context: &RequestContext) -> Result<Str
             hidden_fields += &hidden_input(VALUE_EDIT_FIELD, "");
         }
 
-        // Turn autocomplete off. Otherwise the Back button would restore outdated input beside
-        // up-to-date hidden fields. That form would pass the staleness check, and undo somebody's
-        // change.
+        // Turn autocomplete off. With autocomplete, the Back button would restore outdated input
+        // into a freshly loaded form. That form's hidden fields are up to date, so it would pass
+        // the staleness check and undo somebody's change.
         if is_edit_form || has_version_field {
             document[form.element].set_attr("autocomplete", "off");
         }

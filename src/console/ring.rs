@@ -324,8 +324,8 @@ impl RingPageView {
     }
 }
 
-/// Describes a partition. A bucket with `n` replicas uses a partition's first `n` owners, so only
-/// the first `replica_count_max` owners are listed.
+/// Describes a partition. Lists only its first `replica_count_max` owners, because a bucket with
+/// `n` replicas uses only the first `n` owners.
 fn describe_partition(
     partition: &PartitionView,
     replica_count_max: usize,

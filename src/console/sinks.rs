@@ -1,6 +1,6 @@
 //! `/sinks`: lists and edits sinks. A sink sends each data change in its buckets to another system,
-//! as an event. A sink's page shows its parked events (its dead-letter queue). The page also shows
-//! the sink's balance: hourly counts of delivered, waiting, parked and dropped changes.
+//! as an event. A sink's page shows its dead-letter queue, whose events are called parked. The page
+//! also shows hourly counts of delivered, waiting, parked and dropped changes (`hourly_balance`).
 
 use std::collections::BTreeSet;
 
@@ -159,8 +159,9 @@ impl<'a> SinkPanel<'a> {
 }
 
 impl SinkDetails {
-    /// Loads the details of a sink. If the balance or an event list fails to load, its field holds
-    /// the error. The rest of the page thus still works while machines are down.
+    /// Loads the details of a sink. If the hourly counts or an event list cannot be loaded, the
+    /// corresponding field holds the error. The rest of the page thus still works while machines
+    /// are down.
     async fn load(
         node: &Node,
         caller: &Caller,
@@ -256,8 +257,9 @@ impl SinksPage {
         })
     }
 
-    /// Returns the buckets that get a checkbox. The sink's current buckets are always included,
-    /// because saving the form would remove any bucket without a checkbox from the sink.
+    /// Returns the buckets that get a checkbox. The sink's current buckets are always included. A
+    /// bucket without a checkbox would be missing from the submitted form, and so be removed from
+    /// the sink.
     fn offered_buckets(&self) -> BTreeSet<&String> {
         self.eligible_buckets
             .iter()

@@ -1,7 +1,7 @@
-//! `/site`: shows the replication link to a second site (another cluster that shares selected
-//! buckets with this one). One site creates an invite, and the other uses that invite to create the
-//! link. The page also has forms to remove the link, to resend all keys, and to compare the data of
-//! the two sites.
+//! `/site`: shows the link that replicates selected buckets between this cluster and a remote
+//! cluster. Each of the two clusters is a site. One site creates an invite, and the other uses that
+//! invite to create the link. The page also has forms to remove the link, to resend all keys, and
+//! to compare the data of the two sites.
 
 use askama::Template;
 use axum::extract::State;

@@ -1,5 +1,5 @@
 //! `/tasks`: manages scheduled tasks. The list page shows all tasks, and the client programs that
-//! run them. Each task's page shows its ledger (run history). Both pages have a form to define a
+//! run them. Each task's page shows its run history (`ledger`). Both pages have a form to define a
 //! task.
 
 use crate::form;

@@ -69,9 +69,10 @@ fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> 
     HeaderValue::try_from(format!("{prefix}{location}").into_bytes()).ok()
 }
 
-/// Adds the prefix to each HTML attribute value that starts with `/`. Page text and form field
-/// values stay unchanged, because they are user data. A prefix added to a field would be saved with
-/// the form. The exception is the `next` field, which holds the form's return path.
+/// Adds the prefix to each HTML attribute value that starts with `/`. Page text and the values and
+/// placeholders of form fields stay unchanged, because they may be user data: a prefix in a field's
+/// value would be saved with the form. Only the `next` field gets the prefix, because it holds the
+/// form's return path.
 fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;

@@ -239,8 +239,8 @@ mod tests {
     use super::{Form, Upload};
     use ringfort_http::problem::Problem;
 
-    /// Parses `body`, delivered in chunks of `chunk_size` bytes. Returns the pair (form fields,
-    /// file name), then the file's content, then whether reading the file failed.
+    /// Parses `body`, delivered in chunks of `chunk_size` bytes. Returns (form fields and file
+    /// name, file content, whether reading the file failed).
     async fn parse_upload(
         body: &[u8],
         chunk_size: usize,

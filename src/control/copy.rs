@@ -1,11 +1,12 @@
 //! Maintains a second copy of the control state (the cluster's replicated metadata) in snapshot
 //! format. The file is next to the control directory, which holds the Raft log and snapshot.
 //!
-//! Ids, such as bucket ids, are taken from a counter when a log entry is applied, and are not
-//! stored in the entry. A lost entry may have advanced the counter, so the ids of later buckets
-//! cannot be derived from the log. The copy preserves those ids. The copy is written whenever ids
-//! or members change, after each change by an operator, with each snapshot, and when Raft shuts
-//! down.
+//! The copy preserves ids, such as bucket ids, if a log entry is lost. An id is not stored in its
+//! log entry: it is taken from a counter when the entry is applied. The lost entry may have
+//! advanced that counter, so the remaining log does not determine the ids of later buckets.
+//!
+//! The copy is written whenever ids or members change, after each change by an operator, with each
+//! snapshot, and when Raft shuts down.
 //!
 //! The copy has three further uses. It replaces a damaged snapshot. It preserves the peers'
 //! addresses and keys. It reveals that the control directory was rolled back to an older version.
@@ -169,8 +170,9 @@ fn has_essential_change(old: &StateView, new: &StateView) -> bool {
     old.membership != new.membership
         || old.state.id_counters() != new.state.id_counters()
         || old.state.members != new.state.members
-        // After a repair from a copy with outdated buckets, a finished restore from backup would
-        // appear unfinished. An alarm would then advise the operator to drop the restored data.
+        // The buckets record whether a restore from backup has finished. After a repair from an
+        // outdated copy, a finished restore would appear unfinished. An alarm would then advise the
+        // operator to drop the restored data.
         || old.state.buckets != new.state.buckets
         // Each change by an operator, such as blocking a device, adds an audit entry.
         || old.state.audit.entries().next_back() != new.state.audit.entries().next_back()

@@ -22,7 +22,8 @@ const CHECKSUM_TAG: &[u8] = b"control fork";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
     /// The new history's generation (a number that each disaster recovery increases). If this
-    /// node's generation is still lower, the new history's snapshot has not been stored.
+    /// node's own generation is lower at startup, the node stopped after writing this file but
+    /// before storing the new history's snapshot.
     pub generation: u64,
     /// The data of every bucket with this id or a higher id must be dropped.
     pub first_bucket_to_drop: u32,

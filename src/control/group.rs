@@ -70,16 +70,16 @@ const LOG_ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 64;
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further commands are rejected with HTTP 503.
 const PENDING_PROPOSALS_MAX: usize = 256;
-/// openraft's leader lease: how long a voter refuses votes after a message from the leader. A voter
-/// refuses pre-votes for a longer time, `CONTROL_LEASE`. By the time it grants a pre-vote, this
-/// lease has therefore expired, and cannot block the vote that follows.
+/// openraft's leader lease: how long a voter refuses votes after a message from the leader. It is
+/// shorter than `CONTROL_LEASE`, during which a voter refuses pre-votes. So a voter that has
+/// granted a pre-vote does not refuse the following vote because of this lease.
 const OPENRAFT_LEASE: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, including the voter's disk sync. openraft requires this
 /// timeout to be shorter than `OPENRAFT_LEASE`.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(590);
-/// The longest that a request waits for this node to catch up. The wait lasts this long only while
-/// large entries are still arriving. Even over a slow link, the node receives about 1 MB in that
-/// time.
+/// The upper limit of an extended wait for this node to catch up. A wait is extended past its
+/// timeout only while large entries are still arriving. Even a slow link delivers about 1 MB within
+/// this limit.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The timeout for a snapshot chunk. For the last chunk, it includes installing the snapshot.
 const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -114,9 +114,9 @@ struct Inner {
     state_view: watch::Receiver<StateView>,
     election_timer: Mutex<ElectionTimer>,
     leader_contact: Mutex<LeaderContact>,
-    /// The ballot (term and leader) under which this process has logged `Command::BeginBranch`.
-    /// Each leader logs that entry once, so that nodes can detect diverged logs; see
-    /// [`divergence`].
+    /// The ballot (term and leader) under which this process has logged `Command::BeginBranch`. A
+    /// leader logs that command once per ballot. The command holds a random id, by which nodes
+    /// detect diverged logs; see [`divergence`].
     branch_ballot: tokio::sync::Mutex<Option<Ballot>>,
     peer_histories: Mutex<PeerHistories>,
     /// Becomes true once this node has stored a leader's snapshot that conflicts with the local
@@ -347,8 +347,9 @@ impl Group {
         self.0.contact_age()
     }
 
-    /// Returns the leader, if it is live. If this node is the leader, it counts as live only while
-    /// a majority confirms its leadership.
+    /// Returns the leader, if it is live. Another node counts as live if this node has heard from
+    /// it recently. This node counts as live only while a majority confirms its leadership and its
+    /// disk is not stalled.
     pub fn leader(&self) -> Option<NodeId> {
         let leader = self.0.leader()?;
         self.0.has_live_leader().then_some(NodeId(leader))

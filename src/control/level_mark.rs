@@ -1,6 +1,6 @@
-//! Runs a callback before a raised format level is written to the Raft log or a snapshot. The
-//! format level is the version of the cluster's data formats, and determines which releases can
-//! read the data.
+//! Runs a callback when the cluster raises its format level, before the new level is written to the
+//! Raft log or a snapshot. The format level is the version of the cluster's data formats, and
+//! determines which releases can read the data.
 
 use std::io;
 use std::sync::{Arc, OnceLock};

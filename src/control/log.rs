@@ -3,10 +3,11 @@
 //! purge removes the old entries that a snapshot covers. All unpurged entries are also cached in
 //! memory.
 //!
-//! Only one write is in progress at a time, and it waits until its records are durable. Only commit
-//! index updates do not wait for the disk, because a node can learn that index again from the
-//! leader. On a full disk, the journal refuses a record before writing any of it, and the log
-//! retries until there is space. A failed sync is never retried and ends the process.
+//! Writes run one at a time, and each waits until its records are durable. A commit index update is
+//! the exception: it does not wait, because a node can learn that index again from the leader.
+//!
+//! On a full disk, the journal refuses a record before writing any of it, and the log retries until
+//! there is space. A failed sync is never retried and ends the process.
 
 use std::fmt::Debug;
 use std::io;
@@ -52,8 +53,8 @@ const APPEND_REQUEST_BYTES_MAX: usize = 64 * 1024;
 /// The retry interval for an entry on a full disk.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The segment sizes of the Raft log's journal. Commands are small and rare, so no segment is
-/// larger than the first segment of the user data journal.
+/// The segment sizes of the Raft log's journal. Commands are small and rare, so the segments are
+/// small too. `FIRST_SEGMENT_BYTES` is the size of the user data journal's first segment.
 pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
     first_segment_bytes: FIRST_SEGMENT_BYTES / 4,
     later_segment_bytes: FIRST_SEGMENT_BYTES,
@@ -84,8 +85,8 @@ pub struct Log {
     journal: Arc<Journal<FsDisk>>,
     cache: Arc<Mutex<LogCache>>,
     match_indexes: Arc<MatchIndexes>,
-    /// When the current write began, in milliseconds of [`Uptime`]. The stored value is one higher,
-    /// so that 0 can mean that no write is in progress.
+    /// One plus the [`Uptime`] in milliseconds at which the current write began, or 0 if no write
+    /// is in progress.
     write_started_ms: Arc<AtomicU64>,
     pub(crate) format_level_hook: FormatLevelHook,
 }
@@ -379,8 +380,8 @@ impl RaftLogStorage<RaftTypes> for Log {
         Ok(self.cache.lock().last_committed.map(Into::into))
     }
 
-    /// openraft does nothing else until the callback runs, so this method waits until the entries
-    /// are durable and then runs the callback itself.
+    /// Waits until the entries are durable, and then runs `callback`. Returning earlier would gain
+    /// nothing, because openraft does nothing else until the callback has run.
     async fn append<I>(
         &mut self,
         entries: I,

@@ -289,8 +289,9 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
 impl StateMachine {
     /// Stores a snapshot from the leader, and replaces the state with it.
     ///
-    /// The snapshot may come from a log that has diverged from this node's. If local buckets must
-    /// therefore be dropped, this method never returns, and the node must restart.
+    /// The snapshot may come from a log that has diverged from this node's, and may use a local
+    /// bucket's id for a different bucket. In that case, this method stores the snapshot, sets
+    /// `must_restart` and never returns. The restart drops the data of those local buckets.
     async fn store_and_install(
         &mut self,
         meta: &SnapshotMeta<u64, EmptyNode>,
@@ -376,8 +377,8 @@ pub struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
-    /// If the write fails, logs the error and returns the previous snapshot. The only consequence
-    /// is that the old entries of the Raft log are not purged yet.
+    /// Writes a snapshot and returns it. If the write fails, logs the error and returns the
+    /// previous snapshot. Such a failure only postpones the purge of the Raft log's old entries.
     async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, RaftStorageError> {
         let last_applied = self.last_applied;
         let membership = self.membership.clone();

@@ -1,7 +1,7 @@
 //! Tracks each voter's match index: the index of the last entry that the voter is known to have.
-//! The leader records the match indexes from responses before openraft sees those responses. This
-//! gives a check that is independent of openraft: an entry commits only if the match indexes show
-//! that a majority has it.
+//! The match indexes double-check openraft: an entry may commit only if they show that a majority
+//! has it. To keep them up to date for that check, the leader records each response here before
+//! openraft sees it.
 //!
 //! This module also tracks which entries the snapshot on disk covers.
 
@@ -167,8 +167,8 @@ impl MatchIndexes {
             }
         };
 
-        // With the times sorted newest first, the times up to and including index `voters.len() /
-        // 2` come from a majority. The time at that index is the oldest of them.
+        // The newest `voters.len() / 2 + 1` times come from a majority. Return the oldest of them,
+        // because all of that majority have confirmed the ballot since then.
         let majority_acked_at = |voters: &BTreeSet<u64>| {
             let mut times: Vec<_> = voters.iter().filter_map(|node| acked_at(*node)).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));

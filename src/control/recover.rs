@@ -76,8 +76,8 @@ fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
 }
 
 /// Reads the control directory without changing it. Fails with `Corrupt` if the directory is
-/// damaged or outdated. It is outdated if it is older than the node's data, or older than the
-/// separately stored [copy] of the control state.
+/// damaged or outdated. It is outdated if it has the `OUTDATED_MARKER`, or if its log ends before
+/// the last entry in the separately stored [copy] of the control state.
 fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     if is_outdated(dir)? {
         let reason = "it is older than the stored data, which has buckets that it does not know";
@@ -226,9 +226,9 @@ pub async fn request_status(
     Ok(PeerStatus::Status(status))
 }
 
-/// Whether a peer confirms that it is barred from voting because it has lost data. Without a
-/// confirmation, the peer counts as able to vote. This assumption is safe: at worst it prevents a
-/// recovery.
+/// Whether a peer confirms that it is barred from voting because it has lost data. Returns false if
+/// the peer does not respond. That is the safe default: counting the peer as a voter can at worst
+/// prevent a recovery.
 pub async fn confirms_lost_vote(
     transport: &dyn RaftTransport,
     peer: NodeId,
@@ -288,9 +288,9 @@ pub fn recover(
     let mut state = files.state();
     let random_id = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
 
-    // Begin a new branch of the log's history (a run of entries, identified by a random id).
-    // Another node may have different entries from this index on. The id lets that node detect that
-    // its log has diverged.
+    // Another node may have further entries after this node's last one, and the new group discards
+    // them. Record a random id in the log's history at this index, so that such a node can detect
+    // that its log has diverged.
     state.add_to_history(index_after(files.last_entry()), Some(random_id));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {
@@ -384,8 +384,9 @@ fn replace_error() -> impl FnOnce(std::io::Error) -> JournalError {
 
 /// Completes an interrupted replacement of `dir`, and returns whether it did so. A replacement has
 /// two renames: it moves the old directory away, and then renames the staging directory to `dir`.
-/// If the replacement stopped before the first rename, this function abandons it and removes the
-/// staging directory. A leftover staging directory could later replace a newer state.
+///
+/// Only a replacement that stopped between the renames is completed. If it stopped earlier, the
+/// staging directory is removed, so that it cannot later replace a newer state.
 pub fn finish_interrupted_replace(dir: &Path) -> Result<bool, JournalError> {
     let staging_dir = staging_dir(dir);
     if !staging_dir.try_exists().map_err(replace_error())? {

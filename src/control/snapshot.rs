@@ -2,9 +2,11 @@
 //! replaces the older part of the Raft log.
 //!
 //! A separate thread writes the file, so a slow disk blocks no async thread. Only one write runs at
-//! a time. A snapshot is not written if a newer one, received from the leader, is already stored.
-//! The log has been purged up to the newer snapshot. If the older snapshot replaced it, the entries
-//! between the two would be lost.
+//! a time.
+//!
+//! An older snapshot never replaces a newer one, such as one that has just arrived from the leader.
+//! The log is already purged up to the newer snapshot, so the entries between the two snapshots
+//! would be lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -9,10 +9,11 @@ use ringfort_base::{flight, tick};
 
 /// Starts a thread that spawns a heartbeat task at each interval.
 ///
-/// A tokio timer cannot replace this thread. Only one runtime thread at a time drives the timers.
-/// If a task blocks that thread, the idle threads keep sleeping and no timer fires. The heartbeats
-/// would stop, and the supervisor would wrongly suspect a deadlock. Spawning a task from outside
-/// the runtime wakes an idle thread, which then drives the timers.
+/// A tokio timer cannot replace this thread, because only one runtime thread at a time drives
+/// tokio's timers. If a task blocks that runtime thread, the idle runtime threads keep sleeping and
+/// no timer fires. The heartbeats would stop, and the supervisor would wrongly suspect a deadlock.
+/// In contrast, spawning a task from outside the runtime wakes an idle runtime thread, which then
+/// drives the timers.
 pub(super) fn start() -> io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
     let heartbeat_loop = move || {

@@ -52,8 +52,8 @@ pub const LAUNCHER_PID_ENV: &str = "RINGFORT_LAUNCHED_BY";
 /// How often the launcher checks whether a newer release should take over as the launcher. A
 /// release takes over once it can no longer be rolled back.
 const TAKEOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How many times the launcher tries to write [`Slots`], the file that records which release runs.
-/// An upgrade installs each release in its own directory, called a slot.
+/// How many times the launcher tries to write the [`Slots`] file. That file records which of the
+/// installed releases runs. (A slot is the directory of one such release.)
 const SLOT_WRITE_ATTEMPTS: u32 = 60;
 const SLOT_WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -70,9 +70,9 @@ struct Launcher {
     control_socket: PathBuf,
     log_filter: String,
     arguments: Vec<OsString>,
-    /// A worker process passes its listening sockets to the next worker over a socket pair. This
-    /// value identifies that pair. Every child process receives it in the environment variable
-    /// `SOCKET_PAIR_ENV`.
+    /// Identifies the socket pair over which a worker process passes its listening sockets to the
+    /// next worker. Every child process receives this value in the environment variable
+    /// `handover::SOCKET_PAIR_ENV`.
     handover_env_value: Option<String>,
     signals: Signals,
     /// A release whose program cannot be executed.
@@ -260,9 +260,9 @@ impl Launcher {
         self.failed_takeover_release = Some(release);
     }
 
-    /// Chooses the release to start. A release on probation (a `Trial`) has a limited number of
-    /// starts. Each start must be counted on disk, so if that write fails, the previous release is
-    /// chosen.
+    /// Chooses the release to start. A release on probation (a `Trial`) may start only a limited
+    /// number of times, so each start is counted in the `Slots` file. If that file cannot be
+    /// written, the limit cannot be enforced, and the previous release is chosen.
     fn choose_release(&self) -> ProgramChoice {
         let mut slots = Slots::read(&self.data_dir);
         let stored_slots = slots.clone();
@@ -323,9 +323,9 @@ impl Launcher {
             .args(&self.arguments)
             .envs(self.handover_env_vars())
             .env(LAUNCHER_RELEASE_VAR, release::own());
-        // The new supervisor must send keep-alives to systemd's watchdog, but it would not if
-        // `WATCHDOG_PID` named another process. So remove that variable. During the probation, the
-        // launcher sends keep-alives too.
+        // Remove `WATCHDOG_PID`, so that the new supervisor sends keep-alives to systemd's
+        // watchdog. A process sends none if that variable names another process. During the
+        // probation, the launcher sends keep-alives too.
         command
             .env(LAUNCHER_PID_ENV, std::process::id().to_string())
             .env_remove("WATCHDOG_PID");

@@ -23,9 +23,9 @@ pub(super) fn run(config: &Config) -> Result<u8, Failure> {
     let (control_state, _) = recover::read_state(&config.data_dir().join("control"))
         .map_err(|error| to_read_failure("the settings", &error))?;
 
-    // The launcher is the node's first process. It stores its own release in this variable when it
-    // starts a release that an upgrade has installed. The variable is unset if the launcher runs
-    // its own program.
+    // The launcher (the node's first process) may run an older release than the rest of the node.
+    // It passes its version in this variable to any release that an upgrade has installed. The
+    // variable is unset if the node runs the launcher's own executable.
     let launcher_release = std::env::var(LAUNCHER_RELEASE_VAR).ok();
     match preflight::check(&control_state, launcher_release.as_deref()) {
         Ok(()) => Ok(Exit::Ok.code()),

@@ -127,7 +127,7 @@ impl Reloader {
                     None => return,
                 },
                 request = requests.recv() => match request {
-                    // The requester may be gone.
+                    // Ignore a failure to send the reply, because the requester may be gone.
                     Some((scope, reply_sender)) => {
                         let _send_result = reply_sender.send(self.handle_request(scope).map_err(|error| error.to_string()));
                     }
@@ -281,9 +281,10 @@ impl Reloader {
         }
     }
 
-    /// Returns a certificate to start with after `certificate_for` has failed with `error`. An
-    /// expired customer certificate is served anyway. If issuing fails, for example on a full disk
-    /// or without the CA key, the last issued certificate is served while it is valid.
+    /// Returns a certificate to start with after `certificate_for` has failed with `error`. If the
+    /// operator supplies a certificate, it is returned even if it has expired. Otherwise the node
+    /// has failed to issue a certificate, for example on a full disk or without the CA key. Then
+    /// the last issued certificate is returned, if it is still valid.
     fn fallback_certificate(&self, error: &ApplyError) -> Option<ServerCertificate> {
         if let Some(files) = customer_cert_files(&self.active_config).ok()? {
             let server_cert = certificate::load_customer_certificate_ignoring_dates(&files).ok()?;

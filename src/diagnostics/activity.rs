@@ -115,8 +115,8 @@ impl ActivityCollector {
         let previous_activity = cache_entry
             .map(|(_, activity)| activity)
             .unwrap_or_default();
-        // Update the cache entry's timestamp first. Concurrent callers then receive the previous
-        // result, and do not start another refresh.
+        // Before the refresh starts, mark the previous result as fresh. Concurrent callers then
+        // receive the previous result, and do not start another refresh.
         self.cache
             .lock()
             .insert(range, (time::mono(), Arc::clone(&previous_activity)));
@@ -145,9 +145,10 @@ impl ActivityCollector {
             .collect();
         partitions_by_node.entry(local_node).or_default();
 
-        // Choose one owner (replica node) of each partition to report its size. A bucket with `n`
-        // replicas is stored on the first `n` owners, so only the first `min_replica_count` owners
-        // store every bucket. Choose this node if it is one of those, or else the first live owner.
+        // Choose one owner (replica node) of each partition to report the bucket sizes in it. A
+        // bucket with `n` replicas is stored on the first `n` owners, so only the first
+        // `min_replica_count` owners store every bucket. Choose this node if it is among them.
+        // Otherwise choose the first live owner.
         let min_replica_count = self
             .control
             .state()

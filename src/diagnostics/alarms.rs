@@ -200,9 +200,9 @@ impl Alarms {
         self.merge_shared_alarms(self.fetch_alarm_details(self.unmerged_alarms()).await)
     }
 
-    /// Lists the alarms for the verdict (the summary of the cluster's health). Requests details
-    /// from the peers only if some alarm's code is too general to identify the affected resource or
-    /// the cause.
+    /// Lists the alarms for the cluster's health summary (the verdict). Some alarm codes, such as
+    /// `access_refused`, do not identify the affected resource or the cause. If such an alarm is
+    /// raised, this works like `list_with_causes`. Otherwise it sends no requests to peers.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
         if alarms
@@ -214,7 +214,8 @@ impl Alarms {
         alarms
     }
 
-    /// The local and the gossiped alarms, before alarms with a shared cause are merged.
+    /// Returns the local and the gossiped alarms. An alarm that several machines raise for one
+    /// cause still appears once per machine.
     pub(crate) fn unmerged_alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.local_alarms();
         let local_keys: BTreeSet<AlarmKey> = alarms.iter().map(Alarm::key).collect();
@@ -447,8 +448,8 @@ impl Alarms {
 
         let p99_ms = self.sampler.slow_sync_ms()?;
 
-        // Do not report a slow disk if the process is starved of CPU time, because starvation also
-        // makes syncs seem slow.
+        // Late timers mean that the process is starved of CPU time. Do not blame the disk then,
+        // because starvation also makes syncs seem slow.
         let (late_percent, _) = self.membership.timer_lateness();
         if late_percent >= LATE_TIMERS_THRESHOLD_PERCENT {
             return None;
@@ -792,9 +793,8 @@ impl Alarms {
 
 impl AllAlarms {
     /// Removes false `member_vanished` alarms, and the `member_down` alarms that follow from them.
-    /// `member_vanished` means that a node suddenly stopped responding. The alarm is false if that
-    /// node has just responded to the request for alarms. The reporting node has then only lost its
-    /// own link to that node.
+    /// `member_vanished` means that node A saw node B suddenly stop responding. If B has just
+    /// responded to the request for alarms, B is alive, and only the link from A to B is broken.
     fn remove_false_vanished_alarms(&mut self) {
         let errors_by_node = &self.errors_by_node;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {

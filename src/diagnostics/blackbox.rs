@@ -1,13 +1,12 @@
 //! The black box replicates a node's logs to other machines, so that the logs survive the loss of
-//! the node. There are three logs: the main log, the timeline (cluster events) and the figures
-//! (periodic samples of metrics).
+//! the node. There are three logs: the main log, the timeline (cluster events) and the metrics log
+//! (`figures`).
 //!
-//! Each node sends its new log lines to two other nodes, its *holders*. Among the nodes that own
-//! partitions, the holders are the two that follow the sender in id order. Nodes in other zones are
-//! preferred. After an interruption, sending resumes after the last line that the holder has.
+//! Each node sends its new log lines to two other nodes, which hold copies (see `holders`). After
+//! an interruption, sending resumes after the last line that the holder has.
 //!
-//! A holder stores each log under `blackbox/peers/NODE/LOG`. The directory `NODE`, with everything
-//! stored about that node, is called the node's *box*.
+//! A holder stores each log under `blackbox/peers/NODE/LOG`. The directory `NODE` is that node's
+//! black box, or box for short.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -54,7 +53,8 @@ use ringfort_store::partition::open::DiskStore;
 const BOX_MAIN_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
 /// The space reserved for the index files of the logs in one node's box. They need far less.
 const BOX_INDEX_BYTES_MAX: u64 = 1024 * 1024;
-/// The size limit of each of the other two logs in one node's box: the timeline and the figures.
+/// The size limit of each of the other two logs in one node's box: the timeline and the metrics
+/// log.
 const BOX_SMALL_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The number of nodes that keep a copy of each node's logs.
 const HOLDER_COUNT: usize = 2;
@@ -126,7 +126,7 @@ pub struct BlackBox {
     store: Arc<DiskStore>,
     telemetry: Arc<Telemetry>,
     open_copies: Arc<Mutex<BTreeMap<(NodeId, &'static str), OpenCopy>>>,
-    /// Changes after each append to the timeline or the figures.
+    /// Changes after each append to the timeline or the metrics log.
     append_count: watch::Sender<u64>,
     logs: OnceLock<Logs>,
 }
@@ -164,8 +164,8 @@ impl BlackBox {
         let is_caught_up = self.try_send_batch(holder, log_name, progress).await;
         progress.retry_at = is_caught_up.is_none().then(|| time::mono() + RETRY_DELAY);
         if is_caught_up.is_none() {
-            // Forget the position. Before the next attempt, the holder may be replaced or may lose
-            // its copy.
+            // Forget the position, so that the next attempt asks the holder where its copy ends. By
+            // then, the holder may have been replaced or may have lost its copy.
             progress.position = None;
         }
         is_caught_up.unwrap_or(false)
@@ -243,7 +243,7 @@ impl BlackBox {
     }
 
     /// Wakes the background worker that sends the logs. Call it after an append to the timeline or
-    /// the figures.
+    /// the metrics log.
     pub(crate) fn wake_sender(&self) {
         self.append_count.send_modify(|count| *count += 1);
     }
@@ -387,8 +387,8 @@ impl BlackBox {
 const READ_TASK_NAME: &str = "reading this node's logs";
 
 /// Whether a line with `timestamp` should be appended to a copy whose last line has
-/// `last_timestamp`. A later line is new. So is a much earlier line, because it means that the
-/// sender's clock was set back.
+/// `last_timestamp`. A line with a later timestamp is new. A line with a much earlier timestamp
+/// also counts as new, because such a jump means that the sender's clock was set back.
 fn is_new_timestamp(timestamp: u64, last_timestamp: u64) -> bool {
     timestamp > last_timestamp || Stamp(last_timestamp - timestamp).ms() >= PEER_CLOCK_AHEAD_MS_MAX
 }
@@ -401,8 +401,8 @@ fn resume_position(reader: &Reader, last_timestamp: Option<u64>) -> io::Result<u
         return Ok(0);
     };
 
-    // Find the line with exactly `last_timestamp`. A power cut may have lost that line locally, so
-    // the second pass accepts the latest line before it.
+    // The first pass searches for the line with exactly `last_timestamp`. A power cut may have
+    // removed that line from the local log. The second pass then finds the latest line before it.
     for since in [last_timestamp, 0] {
         let query = PageQuery {
             since,
@@ -547,7 +547,7 @@ fn choose_holders(
 pub struct SenderState {
     /// Changes after each write to the main log.
     main_log_writes: watch::Receiver<u64>,
-    /// Changes after each append to the timeline or the figures.
+    /// Changes after each append to the timeline or the metrics log.
     append_count: watch::Receiver<u64>,
     /// Changes whenever the cluster's configuration changes. The configuration determines the
     /// holders.

@@ -1,8 +1,9 @@
 //! A diagnostics bundle is a ZIP file with the state of the whole cluster, for support staff who
 //! cannot reach the site. Any machine can create a bundle, and the bundle also covers machines that
-//! are down. Each *part* of a bundle is a JSON document, produced by a future called its
-//! *collector*. Each collector has its own deadline, and a failed collector does not stop the
-//! others. Bundles exist only in memory, so they can be created even if the disk is full.
+//! are down. A bundle consists of JSON documents (`CollectedPart`). Each document is produced by
+//! its own future (`Collector`). Each collector has its own deadline, and a failed collector does
+//! not stop the others. Bundles exist only in memory, so they can be created even if the disk is
+//! full.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
@@ -242,11 +243,11 @@ pub struct Bundles {
     summaries: Arc<SummaryCollector>,
     recent_bundles: Mutex<VecDeque<Arc<Bundle>>>,
     creation_lock: tokio::sync::Mutex<()>,
-    /// Guards the local file of unaudited steps. A step is an operation on a bundle, such as a
-    /// download. It stays in that file until it can be written to the audit log. See [`history`].
+    /// Guards the local file of pending audit entries. If an operation on a bundle, such as a
+    /// download, cannot be written to the audit log, it waits in that file. See [`history`].
     history_lock: Mutex<()>,
-    /// Whether the local file of unaudited steps may be non-empty. True until that file has been
-    /// read.
+    /// Whether the local file of pending audit entries may be non-empty. It starts as true, because
+    /// the file has not been read yet.
     may_have_unaudited_steps: AtomicBool,
 }
 

@@ -1,6 +1,6 @@
-//! Lists every network address that the cluster's machines may connect to. Such an address is
-//! called a *contact*. The list serves firewall rules and security reviews. This module also tests
-//! the outgoing connections.
+//! Lists every network address that the cluster's machines may connect to, each as a `Contact`. The
+//! list serves firewall rules and security reviews. This module also tests the outgoing
+//! connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::settings::{Configuration, Settings, mail};
 use ringfort_runtime::{Runtime, worker};
 
-/// The [`Contact::purpose`] of the second site, a remote cluster that replicates data with the
-/// local one.
+/// The [`Contact::purpose`] for the addresses of a remote cluster that replicates data with this
+/// cluster.
 const SECOND_SITE_PURPOSE: &str = "the second site";
 
 /// Why the test of the outgoing connections failed.

@@ -333,9 +333,9 @@ impl CrashReports {
 
         let mut delivered_copies = 0;
         match read_task.await {
-            // Earlier releases created reports without a valid node id if the identity file was
-            // missing. A peer accepts only reports about their sender, so stop retrying and treat
-            // this report as delivered.
+            // A peer accepts a report only if it is about the sending node, so this report can
+            // never be delivered. Treat it as delivered, to stop the retries. Earlier releases
+            // created such reports, with an invalid node id, if the identity file was missing.
             Ok(Some(report)) if report.node != self.cluster.identity.node => {
                 delivered_copies = copies_needed
             }

@@ -138,9 +138,9 @@ impl DamageTally {
         self.unreadable_parts
             .extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
 
-        // A gap is a range of lost keys, and `Loss::of_gaps` reports only gaps in known buckets. If
-        // the cluster's configuration (`state`) is damaged, no buckets are known, so report the
-        // gaps here.
+        // A gap is a range of lost keys. `Loss::of_gaps` reports only the gaps in known buckets. If
+        // the cluster's configuration (`state`) is damaged, no buckets are known and it reports
+        // nothing. Add a general note in that case.
         if state.buckets.is_empty() && !gaps.is_empty() {
             self.unreadable_parts
                 .push("keys of unknown buckets".to_owned());
@@ -179,7 +179,8 @@ impl DamageTally {
     }
 }
 
-/// Returns the name of the bucket of an index key, or `#ID` if the name is unknown.
+/// Returns the name of the bucket that `index_key` (an object's key in the store) belongs to, or
+/// `#ID` if the name is unknown.
 fn bucket_name(state: &State, index_key: &[u8]) -> String {
     let bucket_id = index_key
         .get(1..5)

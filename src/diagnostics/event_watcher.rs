@@ -230,8 +230,8 @@ pub struct PreviousCheck {
     old_snapshot: ClusterSnapshot,
     /// Whether each member was last logged as up or down.
     presence_tracker: PresenceTracker,
-    /// Counts the keys that replica repair has copied to this node since the last event about
-    /// repairs.
+    /// Counts the keys that replica repair has copied to this node and that no event has reported
+    /// yet.
     unreported_repairs: RepairAccumulator,
     state: Arc<State>,
     last_audit_seq: u64,
@@ -252,8 +252,8 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
             ..
         }) = previous_check
         else {
-            // Leave the alarms out of the initial snapshot. The first comparison then reports the
-            // alarms that are already raised.
+            // Leave the alarms and any data recovery out of the initial snapshot. If they are
+            // already active, the first comparison then reports them.
             let old_snapshot = ClusterSnapshot {
                 alarms: BTreeMap::new(),
                 data_recovery: None,

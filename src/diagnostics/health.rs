@@ -196,9 +196,9 @@ impl DiskMonitor {
                         reason = failure.reason,
                         "the index found no room; the process restarts"
                     );
-                    // Exit at once, without the usual exit notice to the peers. The disk has free
-                    // space again, so while sending the notice, the node would accept writes that
-                    // its failed index cannot apply.
+                    // Exit at once, without the usual exit notice to the peers. Sending the notice
+                    // takes time, and the disk has free space again. In that time the node would
+                    // accept writes that its failed index cannot apply.
                     exit::die(Exit::TryAgain);
                 }
                 exit_for_index_check(&index_dir, &failure.reason);

@@ -501,8 +501,8 @@ fn thread_views() -> Vec<ThreadView> {
         view.count += 1;
         view.cpu_ms += cpu_ms;
 
-        // Threads with the same name share one state: running takes precedence, and a disk wait
-        // takes precedence over sleeping.
+        // Only one state is shown for all threads with the same name. "Running" takes precedence,
+        // and a disk wait takes precedence over sleeping.
         if view.state.is_empty()
             || state == RUNNING
             || (state == DISK_WAIT && view.state == SLEEPING)

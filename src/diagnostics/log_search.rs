@@ -555,9 +555,9 @@ impl LogFollower {
                 *position = LineKey::first_at(last_key_in_log.stamp);
             }
 
-            // The merge normally withholds all lines after any node's `stopped_at`, so that a
-            // shared cursor skips none of that node's lines. That is unnecessary here, because each
-            // node has its own position.
+            // `stopped_at` is the timestamp at which a node's search ended early. The merge
+            // normally withholds all later lines, so that a cursor shared by all nodes skips no
+            // line. That is unnecessary here, because each node has its own position.
             matches.stopped_at = None;
         }
 

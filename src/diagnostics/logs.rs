@@ -45,7 +45,8 @@ mod stderr;
 /// The maximum size of one node's log, about a million lines. That lasts for months on an idle
 /// node, and for a day on a node in trouble.
 const LOG_BYTES_MAX: u64 = 192 * 1024 * 1024;
-/// Enough for one second of lines from several call sites that flood the log.
+/// The capacity of the writer's queue. It holds one second of lines from several call sites that
+/// flood the log.
 const LOG_QUEUE_LINES_MAX: usize = 8192;
 const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long the writer sleeps when idle. This bounds how late it reports dropped lines and removes
@@ -236,9 +237,9 @@ pub(crate) fn to_blobs(lines: Vec<Line>) -> Vec<Blob> {
 /// excludes lines with future timestamps, written while a clock was ahead. There is no limit if
 /// `since_ms` is itself in the future.
 ///
-/// Pass `copy_last_stamp` when searching a copy of another node's log. It is the copy's last
-/// timestamp. If it is in the future, the limit is raised to include it, because that node's clock
-/// may have been ahead until the node stopped.
+/// When searching a copy of another node's log, pass the copy's last timestamp as
+/// `copy_last_stamp`. The limit is raised to include that timestamp even if it is in the future,
+/// because the other node's clock may have been ahead until that node stopped.
 pub(super) fn open_ended_search_limit(since_ms: u64, copy_last_stamp: Option<Stamp>) -> u64 {
     let latest_ms = dates::latest_plausible_ms(
         WallTime::now()
@@ -338,8 +339,9 @@ impl Logs {
     /// Ends the temporary levels that have expired.
     fn expire_temporary_levels(&self) {
         let now = WallTime::now();
-        // Keep only the levels whose end time is in `valid_end_times`. An earlier end time has
-        // passed. A later one can only have been computed while the clock was ahead.
+        // Keep only the levels whose end time is in `valid_end_times`. An end time before that
+        // range has passed. An end time after it can only have been computed while the clock was
+        // ahead.
         let valid_end_times = now + Duration::from_millis(1)
             ..=now + LOG_LEVEL_DURATION_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
 

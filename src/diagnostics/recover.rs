@@ -141,8 +141,8 @@ enum PeerResponse {
 }
 
 /// Examines the node whose data directory is `data_dir`, and queries the other members. With
-/// `accept_loss`, also makes the node the only voter. A failed call may already have assigned a new
-/// ID to the control journal (the Raft log on disk).
+/// `accept_loss`, also makes the node the only voter. An error does not mean that nothing has
+/// changed: the control journal (the Raft log on disk) may already have a new ID.
 pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
     let dir = offline::lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;

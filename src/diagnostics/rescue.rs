@@ -1,8 +1,8 @@
 //! The state of the rescue console. The server normally runs in a worker process. If the worker
-//! fails at every start, the [`crate::supervisor`] runs the rescue console in its place. The
-//! console shows operators what happened and what to do. It does not open the store, connect to
-//! peers, or join the Raft group. It reads the data directory, and writes only its own log lines
-//! there.
+//! fails at every start, its parent process, the [`crate::supervisor`], runs the rescue console in
+//! its place. The console shows operators what happened and what to do. It does not open the store,
+//! connect to peers, or join the Raft group. It reads the data directory, and writes only its own
+//! log lines there.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -129,7 +129,7 @@ impl Rescue {
         let dir = self.0.location.log_dir();
         let node = self.0.node.unwrap_or(NodeId(0));
 
-        // `start_writing` would create a missing directory, so check first that it exists.
+        // Log to disk only if the directory exists, so that `start_writing` does not create it.
         if dir.is_dir()
             && let Err(error) = logs.start_writing(&dir, node)
         {

@@ -21,8 +21,8 @@ use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_runtime::settings::Settings;
 
 /// Binary keys are split into chunks of this length, and each chunk is searched for. A chunk is too
-/// long to match by chance. It is much shorter than a line of a PEM file, so some chunk still
-/// matches if a key is wrapped over several lines.
+/// long to match by chance. A chunk is also much shorter than a line of a PEM file, so some chunk
+/// still matches if a key is wrapped over several lines.
 const KEY_CHUNK_BYTES: usize = 12;
 /// Text counts as a token only if at least this many characters follow the token prefix.
 const TOKEN_CHARS_MIN: usize = 40;
@@ -221,9 +221,9 @@ fn mask_with_prefix(text: &str, prefix: &str) -> String {
                 .unwrap_or(after_prefix.len()),
         );
 
-        // The token prefix `rf_` may directly follow other characters, in a long name (`perf_…`) or
-        // in a real token (`Bearer%20rf_…`). To tell them apart, look for capital letters, which a
-        // name does not have.
+        // The prefix `rf_` may directly follow other characters. That happens both in a long name
+        // (`perf_…`) and with a real token (`Bearer%20rf_…`). To tell the two apart, look for
+        // capital letters after the prefix: a name has none.
         let is_name = masked.ends_with(is_token_char) && !token_chars.contains(char::is_uppercase);
         let is_token = token_chars.len() >= TOKEN_CHARS_MIN && !is_name;
         masked.push_str(if is_token { "[masked token]" } else { prefix });

@@ -1,6 +1,6 @@
-//! Describes the cluster's state for operators. The state is divided into pieces, such as the users
-//! or the stored values. The description gives each piece's kind (its consistency mechanism),
-//! purpose and size. It also says what stops working while the piece is unavailable.
+//! Describes each component of the cluster's state for operators, such as the users or the stored
+//! values. The description of a component (a `Piece`) gives its consistency mechanism, purpose and
+//! size. It also says what stops working while the component is unavailable.
 
 mod pieces;
 mod sizes;
@@ -23,7 +23,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::Configuration;
 use ringfort_store::partition::open::DiskStore;
 
-/// How a piece of state is kept consistent.
+/// How a component of the cluster's state is kept consistent.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -88,7 +88,7 @@ pub struct KindView {
     pub kind: Kind,
     pub meaning: String,
     pub cost: String,
-    /// The number of pieces of this kind.
+    /// The number of state components that use this consistency mechanism.
     #[serde(rename = "pieces")]
     pub piece_count: usize,
     /// The current health of the consistency mechanism, as text.
@@ -100,16 +100,16 @@ pub struct KindView {
 pub struct PieceView {
     pub name: String,
     pub kind: Kind,
-    /// What the piece contains.
+    /// What this component of the cluster's state contains.
     #[serde(rename = "what")]
     pub contents: String,
-    /// Why the piece uses the consistency mechanism `kind`.
+    /// Why the component uses the consistency mechanism `kind`.
     #[serde(rename = "why")]
     pub rationale: String,
-    /// What stops working while the piece is unavailable.
+    /// What stops working while the component is unavailable.
     #[serde(rename = "stops")]
     pub stops_working: String,
-    /// What keeps working while the piece is unavailable.
+    /// What keeps working while the component is unavailable.
     #[serde(rename = "goes_on")]
     pub keeps_working: String,
     /// The current number of entries, or null if they are not counted.
@@ -118,7 +118,8 @@ pub struct PieceView {
     pub bytes: Option<u64>,
 }
 
-/// Builds the description of all pieces of state, with their current sizes on this node.
+/// Builds the description of all components of the cluster's state, with their current sizes on
+/// this node.
 pub struct SharedStateReporter {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,

@@ -83,8 +83,8 @@ pub async fn run(
     loop {
         let exit_code = match supervisor.run_worker().await? {
             // The previous release may be able to read data that this release considers damaged, so
-            // roll back this machine. Do not use `CRASH_LOOP_PHRASE` as the reason, because that
-            // phrase would make the other machines roll back too.
+            // roll back this machine. Do not give `CRASH_LOOP_PHRASE` as the reason. The other
+            // machines recognize that phrase, and would roll back too.
             AfterExit::Exit(code)
                 if code == Exit::BadData.code()
                     && try_roll_back(
@@ -206,7 +206,7 @@ impl Supervisor<'_> {
             .record_exit(watched_worker.uptime(), WallTime::now().as_millis())
         {
             // Another process holds the data directory and the node's ports, so a rescue console
-            // could not run.
+            // could not run. Keep restarting the worker.
             RestartDecision::Rescue
                 if !watched_worker.holds_data_dir() && self.is_data_dir_locked() =>
             {
@@ -224,10 +224,10 @@ impl Supervisor<'_> {
         stop_requested: bool,
         after_exit: &AfterExit,
     ) {
-        // A start is refused if the worker exits before it locks the data directory, and is not
-        // restarted. Only the first worker's start counts as refused: if an earlier worker has
-        // exited, the peers already know the cause. A `BadData` exit never counts, because the data
-        // directory may then hold another node's identity.
+        // A start counts as refused if the worker exits before it locks the data directory, and is
+        // not restarted. There are two exceptions. If an earlier worker has exited, the peers
+        // already know the cause. After a `BadData` exit, the data directory may hold another
+        // node's identity.
         let is_first_and_never_locked =
             self.last_exit.is_none() && !watched_worker.holds_data_dir();
         let is_refused_start = is_first_and_never_locked
@@ -279,9 +279,10 @@ impl Supervisor<'_> {
             })
     }
 
-    /// Whether the machine has rolled back from this release, perhaps at an operator's request in
-    /// the rescue console. Only the launcher (the supervisor's parent, which chooses the release)
-    /// can start the other release. So this is false if there is no launcher.
+    /// Whether the supervisor should exit because the machine has rolled back from this release,
+    /// perhaps at an operator's request in the rescue console. Returns false if there is no
+    /// launcher (the supervisor's parent, which chooses the release), because only the launcher can
+    /// start the previous release.
     fn has_rolled_back(&self) -> bool {
         std::env::var_os(LAUNCHER_RELEASE_VAR).is_some()
             && Slots::read(self.data_dir).has_rolled_back_from(release::own())

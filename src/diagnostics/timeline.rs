@@ -80,10 +80,10 @@ pub struct Filter {
     pub since_ms: u64,
     /// The end of the period in Unix milliseconds, inclusive.
     pub until_ms: u64,
-    /// Selects the entries about the given node. An entry that names no node also matches if only
-    /// the given node reported it. Some alarms usually have one cause on all nodes
-    /// (`Code::has_common_cause`). Such an alarm matches if the given node is among those that
-    /// reported it.
+    /// Selects the entries about the given node. Two other kinds of entry match too. The first is
+    /// an entry that names no node and was reported only by the given node. The second is a
+    /// cluster-wide alarm (see `Code::has_common_cause`) that the given node has reported, alone or
+    /// with others.
     pub node: Option<NodeId>,
     pub kind: Option<String>,
     pub phrase: Phrase,

@@ -304,9 +304,9 @@ impl SettingsTester {
             }
             "mail" => self.test_mail(settings).await,
             "support" => test_support(settings).await,
-            // In this case, reports go to the hub (the vendor's monitoring server) by mail. A
-            // successful test proves that the SMTP login works. So clear the outbox's recorded
-            // failures, which resumes any paused mail delivery.
+            // The hub (the vendor's monitoring server) is reached by mail, so a successful test
+            // proves that the SMTP login works. Clear the outbox's recorded failures, which resumes
+            // any paused mail delivery.
             "hub" if settings.hub.mail_to.is_some() => test_hub(settings)
                 .await
                 .inspect(|_| self.outbox.clear_failures()),

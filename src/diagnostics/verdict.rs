@@ -411,8 +411,8 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
     };
 
     // The app's calls to external servers and buckets are not always background work: a request
-    // handler may make such a call and catch its error. So these calls count as background work
-    // only if their change has affected other components.
+    // handler may make such a call and catch its error. So a failure or slowdown of these calls
+    // counts as background work only if it has affected other components.
     let is_background_work = worst_change.is_some_and(|change| {
         !(change.series.kind == SeriesKind::Server || change.series.is_sent_by_app())
             || !change.effects.is_empty()

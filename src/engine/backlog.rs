@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A turn that uses at least this much CPU time pauses its sender. Only a paused sender's turns are
-/// copied into the backlog; all other turns run as they arrive.
+/// A turn that uses at least this much CPU time pauses its sender. The turns of a paused sender
+/// wait in the backlog. All other turns run as they arrive.
 const LONG_TURN_CPU: Duration = Duration::from_millis(5);
 /// The CPU time that one sender's short turns may use in one round of the event loop.
 const ROUND_CPU_MAX: Duration = Duration::from_millis(10);
@@ -35,8 +35,8 @@ pub(crate) struct Backlog<T> {
 
 struct PausedSender<T> {
     pause_ends_at: Duration,
-    /// The deferred turns, keyed by call id and then by sequence number. So the oldest call runs
-    /// first. If the sender's calls shared the CPU evenly, none might finish before its timeout.
+    /// The deferred turns, keyed by call id and then by sequence number, so that the oldest call
+    /// runs first. If the sender's calls took turns instead, all of them might time out.
     turns: BTreeMap<(u64, u64), T>,
 }
 

@@ -40,9 +40,9 @@ const LOG_MESSAGES_MAX: u32 = 200;
 #[derive(Default)]
 pub(crate) struct Exception {
     pub(crate) thrown: ThrownError,
-    /// The HTTP status of the nested request that caused the exception. Set only if the current
-    /// call is not to blame: either the error was transient, or the request called a method of the
-    /// app and that method threw.
+    /// The HTTP status of the nested request that caused the exception. It is set only if the
+    /// current call is not to blame. That is the case for a transient error, and for an error
+    /// thrown by another method of the app, which the nested request called.
     pub(crate) upstream_status: Option<u16>,
 }
 
@@ -56,8 +56,8 @@ pub(crate) struct Call {
     log_message_count: Cell<u32>,
     /// The last error that the call passed to `console.error`.
     logged_error: RefCell<Option<Exception>>,
-    /// Set if the call was cancelled, or if any call of its device exceeded a limit. None of the
-    /// call's code may run again.
+    /// Set if the call was cancelled, or if it or another call of the same device exceeded a limit.
+    /// None of the call's code may run again.
     is_stopped: Cell<bool>,
 }
 
@@ -310,8 +310,9 @@ impl Calls {
         });
     }
 
-    /// Informs the node if the given call fails during a turn that delivers a transient error to
-    /// another call. The two calls probably await the same promise.
+    /// Detects that `call_id` fails because of another call's transient error, and informs the
+    /// node. That is assumed if the current turn delivers such an error to a different call. The
+    /// two calls then probably await the same promise.
     fn report_if_caused_by_other_call(&mut self, call_id: u64) {
         if self.is_delivering_error && call_id != self.current_call.id {
             self.output.send(&ToNode::SharedFailure {
@@ -369,7 +370,8 @@ impl Calls {
     }
 
     /// Sends a nested request on behalf of a call. If the call has already ended, sends nothing and
-    /// returns false, because the request would bypass the calling device's limits.
+    /// returns false. Without a call, the request could not be counted against the calling device's
+    /// limits.
     pub(crate) fn send_request(
         &mut self,
         request_id: u64,
@@ -448,8 +450,8 @@ impl Calls {
             .find(|id| !self.timers.contains_key(id))?;
 
         // The current call normally owns the timer. But several calls can share a promise chain,
-        // such as a lock, and the chain can outlive the call that started it. Once that call's
-        // deadline has passed, the oldest open call owns the timer instead.
+        // such as a lock, and the chain can outlive the call that started it. So if the current
+        // call's deadline has passed, the oldest open call owns the timer.
         let new_owner = if self.current_call.deadline <= now {
             self.open_calls.values().next()
         } else {

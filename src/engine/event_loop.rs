@@ -187,8 +187,9 @@ impl<'js> EventLoop<'js> {
     }
 
     /// Returns how long to wait for a message from the node, and whether the backlog is
-    /// uncontended. It is uncontended if every device that awaits a reply from Ringfort already has
-    /// deferred turns. Running a deferred turn early then delays no other device.
+    /// uncontended. Uncontended means that running a deferred turn early would delay no other
+    /// device. That holds if the only devices that await a reply from Ringfort are those with
+    /// deferred turns.
     fn next_wait(&self) -> (Option<Duration>, bool) {
         let (calls, backlog) = (self.calls.borrow(), self.backlog.borrow());
         let Some(runnable_at) = backlog.next_runnable_at() else {
@@ -248,8 +249,8 @@ impl<'js> EventLoop<'js> {
     }
 
     /// Runs the deferred turns of the devices whose pause has ended. If the process is idle, the
-    /// earliest pause ends at once. A long turn pauses its device again, so each device gets at
-    /// most one long turn per call of this function.
+    /// earliest pause ends at once. A long turn pauses its device again, so this loop runs at most
+    /// one long turn for each device.
     fn run_backlog(&self, is_idle: bool) -> io::Result<()> {
         let round_start = now();
         if is_idle {
@@ -410,8 +411,8 @@ impl<'js> EventLoop<'js> {
         }
 
         let cpu_time = self.calls.borrow_mut().end_turn();
-        // A stopped call's device needs no pause: after a call exceeds a limit, the device's other
-        // calls are refused anyway.
+        // Charge the turn to its device, which may pause that device. Skip a stopped call: after a
+        // call exceeds a limit, the device's other calls are refused anyway.
         if let Some(sender_id) = call.sender_id
             && !call.is_stopped()
         {

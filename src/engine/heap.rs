@@ -1,6 +1,6 @@
-//! An allocator that counts and limits JavaScript's memory. This file also has the other unsafe
-//! calls into QuickJS. QuickJS's own memory limit is not used: the app could catch its error, and
-//! no memory would be left for a stack trace.
+//! An allocator that counts and limits JavaScript's memory. QuickJS's own memory limit is not used:
+//! the app could catch the resulting error, and no memory would be left for a stack trace. This
+//! file also holds all other unsafe calls into QuickJS.
 #![expect(
     unsafe_code,
     reason = "rquickjs has no safe API for its allocator, array bytes and two setters"

@@ -93,8 +93,9 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
     };
 
     // The running call is not to blame for a transient error, nor for the error code
-    // `method_failed`. That code means that the app called a method of one of its objects, and the
-    // method threw. The process that ran the method has already reported that failure.
+    // `method_failed`. That code means that the running call invoked a method of one of the app's
+    // objects, and the method threw. The process that ran the method has already reported that
+    // failure.
     let is_upstream_error = |status: &u16| {
         [429, 503, 504, 507].contains(status)
             || to_limited_string(get_property(value, "code")) == "method_failed"
@@ -118,9 +119,9 @@ fn describe_thrown(value: &Value<'_>) -> ThrownError {
     }
 }
 
-/// Describes a thrown value that has no `message`. The cost must not grow with the value's size.
-/// Otherwise the app's call could exceed its CPU or memory limit here, which would hide the app's
-/// real failure.
+/// Describes a thrown value that has no `message`. The description has a fixed maximum cost.
+/// Describing a huge value in full could exceed the call's CPU or memory limit, and that error
+/// would hide the app's real failure.
 fn describe_value(value: &Value<'_>) -> String {
     const PROPERTIES_MAX: usize = 8;
 

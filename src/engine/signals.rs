@@ -29,9 +29,9 @@ static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 /// The id of the app call whose JavaScript is running.
 pub(crate) static RUNNING_CALL_ID: AtomicU64 = AtomicU64::new(0);
 
-/// Set while a message is being written to the socket. The signal handler must then write nothing.
-/// The node would misread the stack's bytes as the rest of that message, which could be a response
-/// body.
+/// Set while a message is being written to the socket. The signal handler must then not send its
+/// copy of the stack. The node would misread those bytes as the rest of the interrupted message,
+/// which could be a response body.
 pub(crate) static IS_WRITING: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn install_handler() -> io::Result<()> {
@@ -69,9 +69,9 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
     if !IS_WRITING.load(Ordering::SeqCst) {
         let registers @ [_, stack_pointer, ..] = registers(context);
         let stack_address = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
-        // `si_code` is positive if the kernel sent the signal, and at most 0 if a process did. In
-        // the second case the sender is external, because the sandbox stops this process from
-        // sending signals.
+        // `si_code` is positive if the kernel sent the signal, and at most 0 if a process did. Such
+        // a process must be another one, because the sandbox stops this process from sending
+        // signals.
         send_snapshot(&Snapshot {
             signal,
             is_external: si_code <= 0,

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The CPU time limit of one call. A wall time limit this short would blame the app whenever the
-/// machine is busy.
+/// The CPU time limit of one call. It counts CPU time and not wall time, so that the app is not
+/// blamed when the machine is busy.
 pub const CALL_CPU_MAX: Duration = Duration::from_secs(1);
 /// The wall time limit of one call, including its waits.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -170,7 +170,7 @@ pub enum ToNode<'m> {
         name: &'m str,
     },
     /// Sent just before a signal ends the process. If the CPU watchdog sent the signal,
-    /// [`Self::Stuck`] follows. The stack may contain devices' data.
+    /// [`Self::Stuck`] follows. The stack may contain user data.
     Snapshot {
         snapshot: Snapshot,
         stack: &'m [u8],
@@ -202,7 +202,7 @@ pub enum Cause {
     OutOfTime,
 }
 
-/// A JavaScript exception. Any of its texts may contain device data.
+/// A JavaScript exception. Any of its texts may contain user data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThrownError {
     pub class: String,

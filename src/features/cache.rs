@@ -47,9 +47,9 @@ pub struct Cache {
     cluster: Arc<Cluster>,
     kv: Keys,
     leases: Mutex<Leases>,
-    /// Signals the release of a lease. A lease is the exclusive right to compute a result, and a
-    /// caller must acquire it to get a ticket. A computation's id selects one of these signals, so
-    /// several computations may share a signal.
+    /// Signals that announce the release of a lease. A lease is the exclusive right to compute a
+    /// result, and a caller needs it to get a ticket. Each computation uses the signal that its id
+    /// selects, so several computations may share one.
     lease_released: [Notify; 32],
     /// The callers on this node that wait for each computation.
     wait_queues: Mutex<BTreeMap<ComputationId, Arc<leases::WaitQueue>>>,
@@ -319,9 +319,9 @@ impl Cache {
             ControlFlow::Break(hit) => hit,
             ControlFlow::Continue(_) if !query.may_compute => Lookup::Miss(None),
             ControlFlow::Continue(basis) => {
-                // If the sources changed between the two reads, request the lease of the new
-                // computation. Do so only once, or constantly changing sources would keep this
-                // caller looping.
+                // If the basis changed between the two reads, the computation has a new id, which
+                // needs its own lease. Do not read a third time after acquiring that lease:
+                // constantly changing sources would keep this caller looping.
                 let computation_id = query.computation_id(basis);
                 if !is_basis_unchanged
                     && !self

@@ -127,8 +127,8 @@ impl DocumentService {
         self.control.state().sections.documents.clone()
     }
 
-    /// Returns all documents. Refreshes the control state first if the document `name` is missing,
-    /// because another node may have just created it.
+    /// Returns all documents. If the document `name` is missing, first catches up with the Raft
+    /// leader, because another node may have just created that document.
     async fn documents_refreshed_for(&self, name: &str) -> Shared<Documents> {
         if !self.documents().all.contains_key(name) {
             self.control.catch_up_if_possible().await;
@@ -383,9 +383,9 @@ impl DocumentService {
             .map(drop)
     }
 
-    /// Waits for the clock comparison with the peers, and returns the cluster's time for use in a
-    /// command. Every command seals the history up to its time, so that time must not depend on
-    /// this node's clock alone, which may be wrong.
+    /// Returns the cluster's time for use in a command, after waiting for the peers' clocks. This
+    /// node's clock alone may be wrong. That would do lasting harm, because every command seals the
+    /// history up to the command's time.
     async fn command_time_ms(&self) -> u64 {
         while !self.cluster.has_waited_for_clocks() {
             sleep(Duration::from_millis(20)).await;

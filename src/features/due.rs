@@ -46,9 +46,9 @@ pub struct DueRowIndex {
     is_valid_row: RowFilter,
 }
 
-/// Takes a key and a value, and returns whether they are a valid row for the handler. Invalid rows
-/// are skipped even if they have a `due` field. The handler could not update that field, so they
-/// would stay due for ever.
+/// Takes a key and a value, and returns whether the handler of due rows can process them. A row
+/// that fails this filter is skipped even if it has a `due` field. The handler could not update
+/// that field, so the row would stay due forever.
 pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 
 /// Periodically searches one bucket for due rows, and runs a handler for each. Tracks the rows that

@@ -1,7 +1,7 @@
-//! The file service stores files of up to 1 GiB as chunks. [`ringfort_proto::files`] explains the
-//! protocol. Each file has a *row*: a strongly consistent record of its versions and running
-//! uploads. This module reads and edits rows. Its submodules upload, download and delete the
-//! chunks.
+//! The file service stores files of up to 1 GiB as chunks. Each file also has a strongly consistent
+//! metadata record (`FileMetadata`, named `row` in identifiers), which lists its versions and its
+//! uploads in progress. This module reads and edits these records. Its submodules upload, download
+//! and delete the chunks. [`ringfort_proto::files`] explains how records and chunks work together.
 
 pub mod collector;
 mod download;
@@ -70,12 +70,12 @@ pub struct Files {
     health: Health,
 }
 
-/// A bucket of files. It refers to its storage by bucket id. If the bucket is removed and recreated
-/// under the same name, a running upload or download therefore cannot reach the new bucket.
+/// A bucket of files. It refers to its storage by id and not by name. So if the bucket is removed
+/// and recreated under the same name, a running upload or download cannot reach the new bucket.
 #[derive(Debug)]
 pub struct FileBucket {
     name: String,
-    /// The bucket that holds the row of each file.
+    /// The bucket that holds the metadata record of each file.
     rows_bucket_id: BucketId,
     chunks_bucket: Bucket,
 }
@@ -126,17 +126,18 @@ impl FileRef {
     }
 }
 
-/// Decodes a file's row from its stored value. A missing value gives an empty row.
+/// Decodes a file's metadata from its stored value. A missing value gives empty metadata.
 pub fn decode_stored_row(value: Option<&Sibling>) -> Result<FileMetadata, NodeError> {
     value
         .and_then(|value| value.live_value(0))
         .map_or_else(|| Ok(FileMetadata::default()), |(_, body)| decode_row(body))
 }
 
-/// Derives a write's operation id from its idempotency key and its intended effect, such as the
-/// file's digest. If a client reuses the key for a different request, that request thus gets a
-/// different id. Comparing the written rows could not detect such reuse, because a retry of the
-/// same request also writes a different row.
+/// Hashes an idempotency key with the request's intended effect, such as the file's digest. A retry
+/// gets the same operation id. A different request that reuses the key gets a new id.
+///
+/// The written metadata is not hashed, because it differs between retries. For example, each retry
+/// of an upload has a new upload id.
 fn derive_operation_id(idempotency_key: &[u8], effect: &[u8]) -> OpId {
     OpId(u128::from_le_bytes(checksum::sha256_16(&[
         idempotency_key,
@@ -341,8 +342,8 @@ impl Files {
         )
     }
 
-    /// Edits a row, and returns the new row. If the edit removes uploads from the row, their chunks
-    /// are deleted in the background.
+    /// Edits a file's metadata, and returns the new metadata. If the edit removes uploads from it,
+    /// their chunks are deleted in the background.
     async fn edit(
         self: &Arc<Self>,
         file: &FileRef,
@@ -364,7 +365,7 @@ impl Files {
         Ok(new_row)
     }
 
-    /// Applies an edit, and retries on conflicts. Returns the old row and the new row. Free disk
+    /// Applies an edit, and retries on conflicts. Returns the old and the new metadata. Free disk
     /// space is not checked, because deletes must work on a nearly full disk.
     async fn compare_and_set(
         &self,
@@ -384,9 +385,10 @@ impl Files {
             // Skip the write of a no-op edit, unless the edit has an id. The id must be stored, so
             // that a retry is recognised.
             if new_row == old_row && op_id.is_none() {
-                // This edit may be meant to undo an earlier edit that timed out and is still in
-                // flight. `read_settled` commits or aborts all pending Paxos proposals for the row,
-                // so the earlier edit cannot take effect after this call returns.
+                // Even a no-op edit must wait for pending writes. For example, it may be meant to
+                // undo an earlier edit that timed out and is still in flight. `read_settled`
+                // commits or aborts all pending Paxos proposals for the key, so that earlier edit
+                // cannot take effect after this call returns.
                 if Box::pin(self.kv.strong().read_settled(&key)).await? == stored_value {
                     return Ok((old_row, new_row));
                 }
@@ -414,7 +416,7 @@ impl Files {
                     retry_backoff.wait_or_give_up(NodeError::Busy).await?
                 }
                 // If an earlier request with this `op_id` was applied, `new_row` was not written.
-                // So read the stored row to learn which uploads it still holds.
+                // So read the stored metadata to learn which uploads it still lists.
                 Ok(_) | Err(NodeError::Refused(apply::Refusal::OpIdReused)) if op_id.is_some() => {
                     let stored_row = self
                         .read_row(file)

@@ -52,8 +52,9 @@ pub struct Fleets {
     presence: Arc<Presence>,
     files: Arc<Files>,
     permits: Arc<Permits>,
-    /// Caches verified tokens by their SHA-256. An entry also holds the device's rate limit and
-    /// write quota counters. A busy device's token stays cached, so its counters are not reset.
+    /// Caches verified tokens by their SHA-256. An entry also keeps the device's `Share` alive,
+    /// which holds its rate limit and write quota counters. A busy device's token stays cached, so
+    /// that device's counters are not reset.
     verified_tokens: OnceLock<Cache<[u8; 32], Arc<VerifiedToken>>>,
     signature_check_count: AtomicU64,
 }

@@ -1,6 +1,6 @@
 //! Presence tracks which ids (usually devices) are online. An id stays present as long as its
-//! device renews it within a TTL. Each node that receives an id's renewals stores one record for
-//! the id, called a row.
+//! device renews it within a TTL. Each node that receives an id's renewals stores its own row (a
+//! `PresenceClaim`) for the id, so an id may have several rows.
 //!
 //! This file handles arrivals, renewals and sign-offs. [`ringfort_proto::presence`] explains the
 //! protocol, `sweeper` does the background work, and [`view`] serves queries.
@@ -279,9 +279,9 @@ impl Presence {
             .unwrap_or_default();
         self.record_sign_off(tracked.bucket_id, id);
 
-        // Notify the other nodes that had a row directly, because their subscriptions to row
-        // changes lag. A node that is unaware of the deletion records new renewals only in memory.
-        // It does not recreate its row, so the id would wrongly appear offline.
+        // Send a message to each other node that had a row. Its subscription to row changes would
+        // report the deletion only after a delay. Until then, that node would record new renewals
+        // only in memory and not recreate its row, so the id would wrongly appear offline.
         let other_nodes = rows
             .iter()
             .map(|row| row.node)

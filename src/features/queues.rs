@@ -68,8 +68,8 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use view::PutJobResponse;
 
-/// Each step rewrites a whole row. Only the row's bytes beyond this size count against the
-/// requesting device's write quota.
+/// Each step rewrites a whole row, and the row's size is charged to the requesting device's write
+/// quota. This many bytes of the row are free of charge.
 pub const UNCHARGED_ROW_BYTES: usize = 16 << 10;
 
 pub struct Queues {
@@ -89,7 +89,7 @@ pub struct Queues {
     /// The latest cluster-wide job counts of each queue.
     latest_counts: Mutex<BTreeMap<String, JobCounts>>,
     /// For each queue, the group in which a delayed first job blocks the most other jobs. Covers
-    /// only the partitions that this node scans for the job counts.
+    /// only the partitions whose jobs this node counts.
     blocked_groups: Mutex<BTreeMap<String, blocked::BlockedGroup>>,
     /// The queues that raise no dead-job alarm, because the deployed app handles their dead jobs
     /// promptly.

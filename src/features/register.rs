@@ -1,7 +1,7 @@
-//! The register service. A register is a bucket of named locks, each with saved state. A lock is
-//! called an *id*. A client program *takes* (acquires) an id, saves state under it, and releases
-//! it. Each take issues a higher fencing token, or *fence*. An id's holder, fence and state are
-//! stored together in one *row*.
+//! The register service. A register is a bucket of locks, each identified by an id. A client
+//! program acquires a lock (`take`), saves state under it, and releases it. The API and this module
+//! say that the program takes and holds the id. Each acquisition issues a higher fencing token
+//! (`fence`). A lock's holder, token and state are stored together in one row.
 //!
 //! [`ringfort_proto::register`] explains how fencing tokens ensure that only an id's current holder
 //! can save.
@@ -67,8 +67,8 @@ pub struct RegisterCounts {
     pub takeover_count: u64,
     pub save_count: u64,
     pub refused_save_count: u64,
-    /// When a save is refused, its state is stored for recovery. Each id has a limit on such
-    /// states. This field counts the states that were deleted to stay within that limit.
+    /// The number of refused states that were deleted to make room for newer ones. The state of a
+    /// refused save is stored for recovery, but each id may have only a limited number of them.
     pub evicted_state_count: u64,
     /// The register name and the monotonic time of the last refused save.
     pub last_refused_save: Option<(String, MonotonicTime)>,
@@ -277,9 +277,9 @@ impl Registers {
             if let Some(etag) = loaded.etag.clone()
                 && holder == Some(session_id.as_str())
             {
-                // An earlier release by this holder may have timed out and still be in flight.
-                // `read_settled` first commits or aborts every pending write, so the earlier
-                // release cannot take effect after this take.
+                // The session already holds the id. But it may have sent a release that timed out
+                // and is still in flight. `read_settled` first commits or aborts every pending
+                // write, so such a release cannot take effect after this take.
                 let settled_value = Box::pin(self.kv.strong().read_settled(&loaded.key)).await?;
                 if settled_value.is_some_and(|value| operation::etag(value.dot) == etag) {
                     return Ok(TakeOutcome::Taken {
@@ -333,8 +333,8 @@ impl Registers {
         }
     }
 
-    /// Saves state under a fencing token. `if_match` stops a holder's delayed save from overwriting
-    /// its own newer save.
+    /// Saves state under a fencing token. The row's ETag must be in `if_match`. This stops a
+    /// holder's delayed save from overwriting a newer save by the same holder.
     ///
     /// If the token is outdated, the save is refused, and the state is stored separately for
     /// recovery. If the state cannot be stored there, the call returns an error, so that the

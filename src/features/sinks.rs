@@ -307,8 +307,8 @@ impl SinkService {
     }
 
     /// Counts the keys with a non-empty outbox. In a strongly consistent bucket, each key has an
-    /// outbox, which holds its new versions until they are in the change log. That normally takes
-    /// only a moment, so this function waits and recounts if it finds any such key.
+    /// outbox, which holds its new versions until they are in the change log. An outbox is normally
+    /// emptied within a moment, so this function waits and recounts if the count is not zero.
     async fn count_outboxes(&self, bucket: &str) -> Result<u64, NodeError> {
         let mut count = 0;
         for pause_ms in [0, 100, 1000] {
@@ -513,7 +513,7 @@ impl SinkService {
 
     /// Returns whether this node is serving and has loaded its backlog. Waits briefly if the
     /// backlog is not loaded yet. Loading starts only when the cluster's first sink is created, so
-    /// a request about that sink may arrive too early.
+    /// a request about that sink may arrive while the backlog is still loading.
     async fn is_ready(&self) -> bool {
         for _ in 0..50 {
             if self.is_backlog_loaded.load(Ordering::Acquire) {

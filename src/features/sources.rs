@@ -43,10 +43,11 @@ pub struct Sources {
     finished_attempts: AtomicU64,
     /// The number of rows that those attempts wrote or removed.
     rows_written: AtomicU64,
-    /// An entry for each source whose last attempt on this node failed. It holds the run's
-    /// scheduled time, and an error summary that does not quote the file. The summaries exist only
-    /// in this node's memory. The replicated run history has just the full error, which may quote
-    /// the file.
+    /// The sources whose last attempt on this node failed. Each maps to the run's scheduled time
+    /// and an error summary that does not quote the file. The summaries exist only in this node's
+    /// memory. The replicated run history stores only the full error, which may quote the file. The
+    /// summaries exist only in this node's memory. The replicated run history has just the full
+    /// error, which may quote the file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 

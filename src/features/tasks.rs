@@ -129,9 +129,10 @@ impl TaskService {
         name: &str,
         document: &Document,
     ) -> Result<bool, NodeError> {
-        // Refuse to change a source's task directly. The Raft state machine enforces this too. This
-        // check only gives a better error. A source's task has an internal value in its `call`
-        // field, which the validation below would reject first.
+        // Refuse to change the task of a source (a scheduled file import) directly. The Raft state
+        // machine refuses that too, but the request would not get that far. The `call` field of
+        // such a task holds an internal value, which the validation below would reject with a less
+        // helpful error.
         if self.control.state().source(name).is_ok() {
             let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
             return Err(Reason::Conflict.because(reason).into());
@@ -155,8 +156,9 @@ impl TaskService {
     }
 
     /// Restores a task from a backup. Its fencing tokens continue above any that the original
-    /// cluster may have issued after the backup. The task may already exist, for example because
-    /// `ringfort alone` created it on demand. In that case only its fencing tokens are raised.
+    /// cluster may have issued after the backup. If the task already exists, only its fencing
+    /// tokens are raised. It may exist because, for example, the command `ringfort alone` created
+    /// it on demand.
     pub async fn restore(
         &self,
         caller: &Caller,

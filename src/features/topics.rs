@@ -47,10 +47,10 @@ impl Topics {
         let mut key_generator = self.key_generator.lock().await;
         let (key, key_time_ms) = key_generator.next(self.cluster.earliest_time_ms(), random_u64());
 
-        // Rewrite the file unless the stored time is later than this key. Also rewrite it if the
-        // stored time is too far ahead. That happens after the clock was set back by more than
-        // `STEP_BACK_MS_MAX`. The keys then restart from the new time, so the old stored time no
-        // longer applies.
+        // The stored time must be later than this key's timestamp, but by at most
+        // `STEP_BACK_MS_MAX`. Otherwise the file is rewritten. The stored time is too far ahead if
+        // the clock was set back by more than that limit, because the keys then restart from the
+        // clock's new time.
         let covers_key = move |stored_time_ms: u64| {
             (key_time_ms + 1..=key_time_ms + STEP_BACK_MS_MAX).contains(&stored_time_ms)
         };

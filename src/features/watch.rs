@@ -52,8 +52,8 @@ pub struct Watches {
 }
 
 struct WatchedBucket {
-    /// A random id, which is new each time that this node starts watching the bucket. Event
-    /// sequence numbers are valid only with the same id.
+    /// A random id, which is new each time that this node starts watching the bucket. An event's
+    /// sequence number is valid only within the watch that issued it.
     watch_id: u64,
     bucket_id: BucketId,
     clients: Mutex<Clients>,

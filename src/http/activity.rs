@@ -15,9 +15,11 @@ pub(super) const ROUTED_REQUESTS: &str = "routed requests";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
 pub(super) const DOCUMENT_FETCHES: &str = "fetches";
 
-/// Each row holds a method (empty matches any), a path prefix, an activity, and a resource kind. A
-/// resource is the bucket, queue or similar object that a request targets. The third path segment
-/// names it, such as `{bucket}` in `/v1/kv/{bucket}`. The first matching row applies.
+/// Each row holds a method (empty matches any), a path prefix, an activity, and a resource kind.
+/// The first matching row applies.
+///
+/// A resource is the bucket, queue or similar object that a request targets. Its name is the third
+/// path segment, such as `{bucket}` in `/v1/kv/{bucket}`.
 const ACTIVITIES: &[(&str, &str, &str, SeriesKind)] = &[
     ("GET", "/v1/kv/{bucket}/", READS, Bucket),
     ("DELETE", "/v1/kv/", DELETES, Bucket),

@@ -34,8 +34,8 @@ pub mod download;
 /// The permits that a request holds until its response is ready.
 pub struct RequestPermits {
     _slot: Option<RequestSlot>,
-    /// The slot of a request with a body. [`AdmittingBody`] stores it here when the last byte of
-    /// the body arrives, which may be after `RequestPermits` is dropped.
+    /// Receives the slot of a request with a body. [`AdmittingBody`] fills the cell when the last
+    /// byte of the body arrives. That may happen after `RequestPermits` is dropped.
     slot_cell: Option<SlotCell>,
     _request_count_permit: Option<SharePermit>,
     slot_wait: Duration,
@@ -45,8 +45,8 @@ pub struct RequestPermits {
 /// caller's share, and the [`WaitTimes`].
 type SlotCell = Arc<Mutex<Option<(RequestSlot, Option<BodyMeter>, WaitTimes)>>>;
 
-/// The time that a request waited for its slot, and the time that it waited for its body. Each is
-/// zero if there was no wait; the clock is then not read.
+/// The time that a request waited for its slot, and the time that it waited for its body. A request
+/// that does not wait skips reading the clock, and reports zero.
 type WaitTimes = (Duration, Duration);
 
 impl RequestPermits {
@@ -90,9 +90,9 @@ pub async fn acquire_slot(
     if let Some(share) = &share
         && route.method != "GET"
     {
-        // A write's response is sent even if it exceeds the caller's share of response memory. To
-        // bound that excess, refuse new writes while the share is exceeded. Taking zero bytes fails
-        // only in that case.
+        // Refuse a write while the caller is over its share of response memory. (Taking zero bytes
+        // fails only in that case.) The check must come before the write: once a write has taken
+        // effect, its response is sent even if it exceeds the share.
         share.take(Pool::Responses, 0)?;
         if !share.is_single_client() {
             share.set_write_quota(node.configuration.current().token_bytes_per_hour);

@@ -19,8 +19,8 @@ use crate::problem::Problem;
 use ringfort_base::limits::{H1_CHUNK_BYTES, H2_CHUNK_BYTES, SMALL_BODY_BYTES_MAX};
 use ringfort_runtime::error::NodeError;
 
-/// Marks a response whose body is shared and permanently in memory, such as a static file of the
-/// deployed app. Such a body does not count against the response memory budget.
+/// Marks a response whose body is permanently in memory and shared among responses, such as a
+/// static file of the deployed app. Such a body does not count against the response memory budget.
 #[derive(Clone, Copy)]
 pub(super) struct SharedBodyMarker;
 

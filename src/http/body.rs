@@ -1,7 +1,8 @@
 //! Reads request bodies within size limits. If `Content-Length` exceeds the limit, the body is
-//! refused before any byte is read. Reading also stops if the actual size exceeds the limit.
-//! Buffered bodies count against the node's memory budget, except for those that `read_small`
-//! reads.
+//! refused before any byte is read. Reading also stops if the actual size exceeds the limit. A
+//! buffered body counts against the node's memory budget.
+//!
+//! `read_small` is an exception: it checks only the actual size, and reserves no memory.
 
 use std::io;
 use std::pin::Pin;
@@ -28,7 +29,8 @@ use ringfort_runtime::{drill, worker};
 /// keep its memory reserved.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Replaces `BODY_STALL_TIMEOUT` for a sender on a slow network link. Such a link may queue many
-/// seconds of data and then lose packets.
+/// seconds of data. A lost packet then causes a long gap, because its retransmission waits in that
+/// queue.
 const SLOW_LINK_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum transfer rate does not apply during this initial period, because even a small body
 /// may arrive in bursts over a bad radio link.
@@ -370,8 +372,8 @@ fn bytes_outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
 /// that string.
 fn check_no_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL_ESCAPE: &[u8] = b"\\u0000";
-    // This also matches `\\u0000`, an escaped backslash followed by plain text. That false positive
-    // is harmless, because no valid name, such as a bucket's, contains that text.
+    // The search also matches `\\u0000`, which is an escaped backslash followed by plain text.
+    // Refusing that is harmless, because no valid name (of a bucket, for example) contains it.
     let Some(offset) = bytes
         .windows(NUL_ESCAPE.len())
         .position(|window| window == NUL_ESCAPE)

@@ -32,9 +32,9 @@ const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(60);
 const BATCH_BYTES_MAX: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
 const RECONNECT_DELAY_MS: u64 = 1000;
-/// The target reconnection rate for streams that the app (the JavaScript code deployed on the
-/// cluster) has authorized. Each reconnection runs the app's handler again, so clients get random
-/// retry delays that spread the load to about this rate.
+/// The target rate of reconnections to streams that the app (the JavaScript code deployed on the
+/// cluster) has authorized. Each such reconnection runs the app's handler again. Clients therefore
+/// get random retry delays, which spread simultaneous reconnections out to about this rate.
 const RECONNECTS_PER_MS: u64 = 2;
 
 /// A source of server-sent events.
@@ -91,8 +91,8 @@ pub fn respond(node: Node, caller: Caller, source: impl EventSource) -> Result<R
     open_stream(node, caller, source, None)
 }
 
-/// Responds like [`respond`], for a stream that the app has authorized. The app's handler does so
-/// by calling `ctx.live` in JavaScript.
+/// Responds like [`respond`], for a stream that the app has authorized. The app authorizes a stream
+/// by calling `ctx.live` in its JavaScript handler.
 pub fn respond_for_app(
     node: Node,
     caller: Caller,

@@ -75,9 +75,9 @@ struct ReadProgress {
 }
 
 impl ReadProgress {
-    /// Returns how long the server may wait for the client's next read. Time spent in earlier waits
-    /// is subtracted from the timeout. One second is added back for every
-    /// `RESPONSE_BYTES_PER_S_MIN` bytes that the client has read, up to the full timeout.
+    /// Returns how long the server may wait for the client's next read. This enforces the minimum
+    /// rate: earlier waits shorten the timeout, and every `RESPONSE_BYTES_PER_S_MIN` bytes read
+    /// lengthen it by one second. The result never exceeds the full timeout.
     fn stall_timeout(&self) -> Duration {
         let time_credit = Duration::from_secs(self.read_bytes / RESPONSE_BYTES_PER_S_MIN);
         let max_timeout = if self.is_file_download {
@@ -225,8 +225,9 @@ impl OpenConnection {
                 Some((deadline, CloseReason::Abort)) => deadline
                     .saturating_duration_since(now)
                     .min(CLIENT_READ_TIMEOUT),
-                // No deadline is set, and setting one does not wake this task. Check again after
-                // `CLIENT_READ_TIMEOUT`, the time until a new response's first deadline.
+                // No response is ready yet, and this task is not woken when one becomes ready. Such
+                // a response has at least `CLIENT_READ_TIMEOUT` until its first deadline, so check
+                // again after that time.
                 None => CLIENT_READ_TIMEOUT,
             };
 

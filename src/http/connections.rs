@@ -203,9 +203,9 @@ impl ConnectionTable {
             }
 
             self.evict_idle_or_stalled();
-            // An evicted connection releases its permit as soon as its task runs. If all
-            // connections were busy, none was evicted; retry after the timeout, when some should be
-            // idle.
+            // Wait for an evicted connection to release its permit, which it does as soon as its
+            // task runs. If all connections were busy, none was evicted. The wait then times out,
+            // and the loop tries to evict again.
             match timeout(
                 RESPONSE_STALL_TIMEOUT,
                 Arc::clone(&self.0.connection_permits).acquire_owned(),

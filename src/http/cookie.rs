@@ -11,8 +11,8 @@ use ringfort_base::id::ClusterId;
 use ringfort_base::limits::SESSION_TTL;
 
 const SIGN_ON_SUFFIX: &str = "-sign-on";
-/// Each browser tab with a single sign-on in progress has its own cookie, whose name contains one
-/// of these suffixes. There are only four, to limit the size of the `Cookie` header.
+/// Suffixes for the names of the sign-on cookies. They let several browser tabs sign on at the same
+/// time, each with its own cookie. There are only four, to limit the size of the `Cookie` header.
 const TAB_SUFFIXES: [&str; 4] = ["-1", "-2", "-3", "-4"];
 /// How long a user has to complete a single sign-on at the identity provider.
 const SIGN_ON_TTL_S: u64 = 600;

@@ -31,8 +31,9 @@ pub struct Cork(Arc<Mutex<CorkState>>);
 #[derive(Default)]
 struct CorkState {
     guard_count: usize,
-    /// Whether a guard was dropped since the last write. If so, the writer yields once before it
-    /// writes. That lets the connection move its queued frames into its write buffer.
+    /// Whether a guard was dropped since the last write. If so, the next write returns `Pending`
+    /// once. That gives the connection time to move all queued frames into its write buffer, so
+    /// that they are written together.
     was_guard_dropped: bool,
     writer_waker: Option<Waker>,
 }

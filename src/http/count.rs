@@ -159,8 +159,8 @@ pub fn record_batch_operation(
     }
 }
 
-/// Counts an outcome. Its resource name (`outcome.resource_name`) comes from the request, so the
-/// name is validated before a new series is created.
+/// Counts an outcome. `outcome.resource_name` comes from the request, so a new series gets that
+/// name only if the resource exists.
 fn record_outcome(node: &Node, outcome: &Outcome<'_>) {
     if !node.request_outcomes.add_if_series_exists(outcome) {
         node.request_outcomes
@@ -379,9 +379,9 @@ impl<'r> RequestTracker<'r> {
             outcome.token_name = token_name.as_deref().unwrap_or_default();
         }
 
-        // A call to the app is marked as a long poll, because it releases its request slot. Its
-        // wait was therefore subtracted from `latency`. Use the full time instead, because the call
-        // was waiting for the app's code to run.
+        // For a call to the app, use the full elapsed time. Such a call releases its request slot
+        // like a long poll, so its wait was subtracted from `latency`. But that wait is real
+        // latency: it was spent on the app's code.
         let latency = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             self.started_at.elapsed()
         } else {
@@ -448,8 +448,8 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    /// Gives a long poll its own activity label. Under the same label, the far more numerous plain
-    /// reads would hide its outcomes.
+    /// Gives a long poll its own activity label. If it shared the label of plain reads, which are
+    /// far more numerous, its outcomes would not be noticeable.
     fn label_long_poll(&self, outcome: &mut Outcome<'_>) {
         if self.is_long_poll && [READS, DOWNLOADS, DOCUMENT_FETCHES].contains(&outcome.activity) {
             outcome.activity = if outcome.resource_kind == SeriesKind::Document {
@@ -528,8 +528,9 @@ impl Drop for RequestTracker<'_> {
         };
         self.label_long_poll(&mut outcome);
 
-        // Record an abandoned app call as slow too, because clients abandon the slowest calls. Skip
-        // the other routes, where a long duration may be a long poll that the client requested.
+        // An abandoned app call may also be recorded as a slow request, because the slowest calls
+        // are those that clients abandon. On other routes, a long duration may just be a long poll
+        // that the client requested.
         if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             outcome.duration = self.started_at.elapsed();
             if self

@@ -8,8 +8,9 @@ use ringfort_features::fleets::last_seen::table::ACTIVE_WINDOW_S;
 
 /// The maximum length of a text parameter. A longer text cannot match any id.
 const TEXT_BYTES_MAX: usize = 1024;
-/// The largest value of the parameter `within`. A device counts as active if it was seen within
-/// that time. A longer time would be useless, because last-seen records are deleted at this age.
+/// The largest value of the query parameter `within`, which sets how recently a device must have
+/// been seen to count as active. A larger value would be useless, because last-seen records are
+/// deleted at this age.
 const ACTIVE_WINDOW_S_MAX: u32 = 180 * 24 * 3600;
 
 pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {

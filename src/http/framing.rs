@@ -137,9 +137,10 @@ impl FramingChecker {
             Err(AmbiguousLine)
         };
         if line_check.is_err() {
-            // Corrupt the first byte of `rest`, and leave the line ending intact: hyper responds
-            // only after it has seen the end of the request head. If `rest` starts with the line
-            // ending, there is no other choice than to corrupt the line feed.
+            // Corrupt the first byte of `rest`. The line ending should stay intact, because hyper
+            // responds only after it has seen the end of the request head. But if `rest` starts
+            // with the line ending, the line's earlier bytes have already been passed on. In that
+            // case, corrupt the line feed.
             let corrupt_offset = if matches!(rest.first(), Some(b'\r' | b'\n')) {
                 newline_offset
             } else {

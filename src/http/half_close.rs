@@ -1,11 +1,13 @@
 //! Decides whether to cancel a running request when the client's input reaches EOF. Both HTTP/1
 //! parsers use this rule: hyper, and the fast path (this crate's own parser for simple requests).
 //!
-//! A client may half-close the connection (close only its sending side) and still wait for the
-//! response (RFC 9112 §9.6), as `nc -N` does. A client that has timed out causes the same EOF, but
-//! its request must be cancelled. That client may send a newer write to another node, and the
-//! delayed request could overwrite it. Only the timing distinguishes the two cases: a half-close
-//! follows the request at once.
+//! An EOF has two possible causes:
+//! - The client has half-closed the connection (closed only its sending side), as `nc -N` does. It
+//!   still waits for the response (RFC 9112 §9.6).
+//! - The client has timed out. Its request must be cancelled: the client may send a newer write to
+//!   another node, and the delayed request could overwrite that write.
+//!
+//! Only the timing distinguishes the two cases: a half-close follows the request at once.
 
 use std::time::Duration;
 

@@ -32,10 +32,10 @@ pub fn api_callback(routes: ServedRoutes) -> NestedRequestHandler {
                 )
             };
 
-            // A queue job runs as a method call on one of the app's objects. Extend `time_limit`,
-            // so that the method's own timeout expires first. Only the method's timeout counts as a
-            // failed attempt of the job. If `time_limit` expired first, a slow job would never use
-            // up its attempts, and would be retried forever.
+            // A queue job gets a longer time limit. The job runs as a method call on one of the
+            // app's objects, and that call's own timeout must expire first, because only that
+            // timeout counts as a failed attempt. If `time_limit` expired first, a slow job would
+            // never use up its attempts, and would be retried forever.
             let time_limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
                 3 * REPLY_TIME
             } else {
@@ -68,8 +68,8 @@ async fn handle_request(
             .await,
     );
 
-    // Refuse long polls and event streams. Nested requests share a limited number of permits, and a
-    // waiting request would keep its permit from other calls to the app.
+    // Refuse long polls and event streams. Nested requests share a limited number of permits. A
+    // waiting request would hold one for a long time, and so block other calls to the app.
     if long_poll::take_deferred(&response).is_some()
         || response
             .headers()

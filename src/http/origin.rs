@@ -35,9 +35,9 @@ pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, is_https: bool) -> 
 }
 
 /// Whether the browser reports that a page of another origin has sent the request. The deployed
-/// app's pages count as another origin. The cookie attribute `SameSite` does not protect against
-/// those pages: they are on the same site as the console, so the browser sends the session cookie
-/// with their requests.
+/// app's pages count as another origin, because they use another port. The cookie attribute
+/// `SameSite` does not protect against those pages. It ignores the port, so the browser sends the
+/// console's session cookie with their requests.
 pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     headers
         .get_all(SEC_FETCH_SITE)

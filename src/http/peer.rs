@@ -134,8 +134,8 @@ pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Returns the request's token. Any token can be sent as a bearer token. A device token can also be
-/// sent as the HTTP Basic password, with any user name. Other tokens are not accepted in that form.
-/// Browsers resend Basic credentials automatically, which is too risky for tokens with more rights.
+/// sent as the HTTP Basic password, with any user name. Other tokens have more rights, and are not
+/// accepted in that form, because browsers resend Basic credentials automatically.
 pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
     if let Some(token) = bearer_token(headers) {
         return Some(Cow::Borrowed(token));

@@ -338,9 +338,9 @@ impl Problem {
             |code| new_problem(StatusCode::SERVICE_UNAVAILABLE, code).with_outcome("failed");
 
         match error {
-            // Each token has a separate quota (share) on each node, and so do all anonymous
-            // visitors together. If that quota is used up on this node, the client should try
-            // another node, just as when this node is busy.
+            // These quotas (shares) apply per node: one for each token, and one for all anonymous
+            // visitors together. A client that has used up such a quota should try another node, so
+            // it gets the same response as from a busy node.
             NodeError::Busy
             | NodeError::ShareUsedUp {
                 owner: ShareOwner::Token(_) | ShareOwner::AllVisitors,

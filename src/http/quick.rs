@@ -103,9 +103,8 @@ where
             let mut response = tokio::select! {
                 biased;
                 response = connection_context.respond(request) => response?,
-                // Cancel the request if the client has disconnected. The client may go on to store
-                // a newer value through another node, and this delayed request could overwrite that
-                // value.
+                // Cancel the request if the client has disconnected. The client may next write a
+                // newer value through another node, and this delayed request could overwrite it.
                 () = wait_for_disconnect(stream, &mut input) => return Ok(true),
             };
             if *stop_flag.borrow() {

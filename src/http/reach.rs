@@ -128,8 +128,9 @@ pub fn check_data_limits(
     })
 }
 
-/// Runs [`check_raw_access`] for the bucket that a route names. Presence routes are exempt, because
-/// presence (who is online) is stored separately from a bucket's values.
+/// Runs [`check_raw_access`] for the bucket in the path, if the route accesses a key or a key
+/// prefix. Presence routes are exempt, because presence (who is online) is stored separately from a
+/// bucket's values.
 pub(super) fn check_raw_access_in_path(
     node: &Node,
     caller: &Caller,
@@ -180,8 +181,8 @@ pub fn check_raw_access(
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
         // Reads are restricted, because an object's stored value contains the results of other
-        // clients' method calls. A limited token is exempt, because that token was explicitly
-        // granted this bucket.
+        // clients' method calls. A limited token is exempt: it can reach this bucket only if it was
+        // explicitly granted access to it.
         (Need::ReadValues, Kind::Strong)
             if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() =>
         {

@@ -21,8 +21,8 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
-/// One route of the table. `S` is the state that its handler receives. It is normally a [`Node`],
-/// and differs only in the rescue console of a node that cannot start.
+/// One route of the table. `S` is the state that its handler receives. That state is a [`Node`],
+/// except in the rescue console (the diagnostics pages of a node that cannot start).
 #[derive(Clone)]
 pub struct Route<S: 'static = Node> {
     /// `GET` also serves `HEAD`.

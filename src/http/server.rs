@@ -50,9 +50,9 @@ use ringfort_runtime::worker;
 /// How long a shutdown waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// The limit on unsent bytes that the kernel buffers for one connection (`TCP_NOTSENT_LOWAT`). The
-/// kernel may exceed it by one packet of up to 64 KiB. So 1,000 clients that have stopped reading
-/// hold at most 128 MiB, compared with 4 GiB without this limit. A small send buffer would save
-/// memory too, but would slow fast readers.
+/// kernel may exceed it by one packet of up to 64 KiB, so a connection holds at most 128 KiB. For
+/// 1,000 clients that have stopped reading, that is about 128 MiB, compared with 4 GiB without this
+/// limit. A small send buffer would save memory too, but would slow fast readers.
 const UNSENT_BYTES_MAX: u32 = 64 * 1024;
 /// The length of the kernel's queue of unaccepted connections. It is large enough to absorb a
 /// burst.
@@ -277,8 +277,8 @@ impl Listeners {
             .collect()
     }
 
-    /// Serves until `stop` is true, then gives requests in flight `SHUTDOWN_GRACE` to finish.
-    /// Connections that are refused before their first request are reported to `node`.
+    /// Serves until `stop` is true, then gives requests in flight `SHUTDOWN_GRACE` to finish. If
+    /// `node` is given, it records the connections that are refused before their first request.
     pub async fn serve(
         self,
         routes: impl Into<ServedRoutes>,
@@ -548,17 +548,18 @@ impl Server {
             connection_context
                 .respond(request)
                 .map_ok(move |mut response| {
-                    // hyper closes a connection whose request body was not read, but may decide so
-                    // only after it has sent the response head. Set `Connection: close`, or the
-                    // client would send its next request on this connection and lose that request.
+                    // Tell the client that the connection closes after a 413. hyper closes it
+                    // because the request body was not read, but may decide that only after it has
+                    // sent the response head. Without this header, the client would send its next
+                    // request on this connection, and lose that request.
                     if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
                         response
                             .headers_mut()
                             .insert(header::CONNECTION, HeaderValue::from_static("close"));
                     }
                     // If an HTTP/2 upload fails, send the head and the body of the error together.
-                    // On the head alone, curl would end its upload early and lose the body (see
-                    // `cork`).
+                    // If curl received the head alone, it would end its upload early and never get
+                    // the error's body (see `cork`).
                     if let Some(cork) = upload_cork
                         && !response.status().is_success()
                     {

@@ -23,9 +23,9 @@ pub fn sink_name_from_path(uri: &Uri, param: path::Param) -> Result<String, Prob
     Ok(name)
 }
 
-/// Checks that the caller has the access scope `data`. Sink routes require the scope `operate`, and
-/// some of their actions need `data` as well. A caller without `data` gets a 404 if the sink does
-/// not exist, and otherwise a 403.
+/// Checks that the caller has the access scope `data`. Some actions on a sink need it in addition
+/// to the scope `operate`, which their route requires. A caller without `data` gets a 404 if the
+/// sink does not exist, and a 403 if it does.
 pub async fn check_data_scope(
     node: &Node,
     caller: &Caller,

@@ -63,10 +63,11 @@ struct ServerConfigs {
 }
 
 impl ServerConfigs {
-    /// Chooses the configuration for a client's cipher suites. Most clients prefer AES-256 with
-    /// SHA-384. For those clients the server's order applies. That order selects AES-128 with
-    /// SHA-256, because processors compute both in hardware. A client that prefers ChaCha20 lacks
-    /// AES hardware, so its own order applies.
+    /// Chooses the configuration by the client's preferred cipher suite.
+    /// - Most clients prefer AES-256 with SHA-384. They get the server's order, which selects
+    ///   AES-128 with SHA-256, because processors compute those two in hardware.
+    /// - Any other client gets its own order. For example, a client that prefers ChaCha20 lacks AES
+    ///   hardware.
     fn for_client(&self, offered_suites: &[CipherSuite]) -> Arc<ServerConfig> {
         let supported_suites = &self.with_client_preference.crypto_provider().cipher_suites;
         let preferred_suite = offered_suites.iter().find(|suite| {

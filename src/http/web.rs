@@ -78,9 +78,10 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     }
 
     node.web.count_refusal();
-    // The outcome counters record server errors, and 401s that a non-browser client gets from a
-    // handler path. An example is a webhook sender whose target path is no longer public. For a
-    // browser, a 401 is the normal start of a sign-in.
+    // Only two kinds of refusal also enter the outcome counters: a server error, and a 401 for a
+    // non-browser client on a handler path. For example, a webhook sender gets such a 401 if its
+    // target path is no longer public. A browser's 401 is left out, because it is the normal start
+    // of a sign-in.
     let is_api_client_unauthorized = problem.status == StatusCode::UNAUTHORIZED
         && is_handler_path(request.uri().path())
         && !is_shown_in_browser(request);

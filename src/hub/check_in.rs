@@ -132,8 +132,8 @@ impl Hub {
         self.contact_server(&settings, details).await
     }
 
-    /// Retries committing the hub commands and audit entries that this machine buffered while the
-    /// cluster had no majority.
+    /// While the cluster has no majority, this machine buffers its audit entries and its changes to
+    /// the vendor's requests and offers. This function tries again to commit them through Raft.
     async fn commit_buffered_changes(&self) {
         self.ledger.commit_buffered_commands().await;
         self.bundles.audit_oldest_pending_step().await;
@@ -241,9 +241,9 @@ impl Hub {
         self.ledger.record_check_in(CheckInChannel::Server, &result);
 
         if let Ok(mut offers) = result {
-            // Keep offers only if this cluster reported that it is ready to install, and drop those
-            // that it reported as skipped. The hub returns skipped offers only so that the console
-            // can display them. It has not approved them for installation here.
+            // Install an offer only if this check-in reported that the cluster is ready to install,
+            // and did not list the offer as skipped. The hub returns skipped offers too, but only
+            // so that the console can display them. It has not approved them for installation here.
             offers.retain(|offer| installs_now && !skipped_offers.contains(&offer.id));
             self.spawn_automatic_actions(offers);
         }
@@ -432,8 +432,8 @@ impl Hub {
 }
 
 /// Whether the old and the new settings send check-ins to the same destinations in the same way. If
-/// not, the caller resets the schedules. So once an admin has fixed the settings, the next check-in
-/// does not wait out the backoff from earlier failures.
+/// not, the caller resets the schedules, including their backoff. A check-in that failed because of
+/// wrong settings is thus retried soon after an admin fixes them.
 fn has_same_destinations(old_settings: &Settings, new_settings: &Settings) -> bool {
     (
         &old_settings.hub.client,

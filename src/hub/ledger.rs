@@ -62,7 +62,8 @@ pub struct LastCheckIn {
     server_failure: Option<String>,
     /// Why the automatic answer to the vendor's open bundle request failed.
     pub(crate) upload_failure: Option<String>,
-    /// The offers that were not installed: at most one Ringfort release and one app package.
+    /// Why the latest offers were not installed. Holds at most one entry for a Ringfort release,
+    /// and one for an app package.
     pub(crate) refusals: Vec<OfferRefusal>,
 }
 

@@ -60,8 +60,8 @@ pub struct Hub {
     /// limit. A failed upload counts too, because the hub may still have received the bundle.
     automatic_upload_times: Mutex<Vec<Instant>>,
     /// Whether the last summary reported the cluster as `failing`. While this is set, the site
-    /// checks in more often, so that the hub soon learns of a recovery. Without this flag, a
-    /// recovery that changes no alarm would wait for the next regular check-in.
+    /// checks in more often, so that the hub soon learns of a recovery. A change in the alarms also
+    /// triggers an early check-in, but a cluster can recover without any such change.
     has_reported_failing: AtomicBool,
     /// When this machine last attempted an automatic installation.
     last_install_attempt_at: Mutex<Option<Instant>>,

@@ -205,8 +205,9 @@ impl Hub {
         }
     }
 
-    /// Fetches the current offer from the vendor. The stored offer may have been withdrawn since
-    /// the last check-in, for example because another customer's cluster rolled it back.
+    /// Fetches the current offer from the vendor. The stored offer is not enough, because the
+    /// vendor may have withdrawn it since the last check-in. That happens, for example, if another
+    /// customer's cluster has rolled the version back.
     async fn current_offer(&self, kind: OfferKind) -> Result<Option<Offer>, NodeError> {
         self.refresh_from_vendor(&self.configuration.current()).await.map_err(|why| {
             NodeError::Unprocessable(format!(
@@ -481,10 +482,10 @@ impl Hub {
         };
         let bytes = worker::run_blocking("downloading a package", download).await?;
 
-        // The review verifies the package and plans its deployment. Another deployment may have
-        // happened since the first `check_is_upgrade`, so repeat that check after the review. A
-        // still later deployment is detected too: the plan records the app's revision, and `deploy`
-        // fails if the revision has changed.
+        // The review verifies the package and plans its deployment. Someone may have deployed a
+        // newer version during the download, so repeat `check_is_upgrade` after the review. A
+        // deployment after that check is detected too: the plan records the app's revision, and
+        // `deploy` fails if the revision has changed.
         let review = Box::pin(
             self.deployments
                 .review_offer(bytes.into(), &offer.id.version),
@@ -507,8 +508,8 @@ impl Hub {
     }
 
     /// Records a failure as a refusal of the offer, or clears the refusal after a success. A
-    /// success does not clear the refusal "only an admin may install this". The admin may have run
-    /// only `OfferAction::Check`, which does not approve an automatic installation.
+    /// refusal that demands an admin (`needs_admin_at_revision`) is not cleared. The success may
+    /// have been just an `OfferAction::Check`, which does not approve an automatic installation.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),

@@ -28,8 +28,9 @@ pub mod walk;
 /// The largest value that a list shows beside its key.
 const SHORT_VALUE_BYTES_MAX: usize = 4096;
 
-/// If a list request has skipped any keys, such as deleted or expired ones, it returns a short page
-/// after this much time. The limit is below the timeouts of common clients.
+/// The longest time that a list request keeps fetching if it has skipped any keys, such as deleted
+/// or expired ones. It then returns a short page. The limit is below the timeouts of common
+/// clients.
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A page accepts no more values once their total size reaches this limit.
@@ -118,7 +119,7 @@ impl ListRange {
 /// A page of a list or a query.
 #[derive(Debug)]
 pub struct ResultPage {
-    /// The keys, each with its object if values were requested.
+    /// The keys, each with its stored object (values and causal history) if values were requested.
     pub rows: Vec<(ListedKey, Option<Arc<Object>>)>,
     /// The key after which the next page starts, or `None` on the last page.
     pub resume_after: Option<Vec<u8>>,

@@ -145,10 +145,11 @@ impl Keys {
                     .await
             }
             (Action::Delete, Some((_, strong_bucket))) => {
-                // Avoid leaving the record half deleted. Deleting the strong fields needs only a
-                // majority of the replicas, so first check with a read that a majority is
-                // reachable. Then start with the merged fields, because their delete can fail for
-                // many more reasons, such as a full change log.
+                // The two parts are deleted separately, so order the steps to avoid a half-deleted
+                // record. Deleting the strong fields needs only a majority of the replicas, so
+                // first check with a read that a majority is reachable. Next delete the merged
+                // fields, which can fail for many more reasons, such as a full change log. Delete
+                // the strong fields last.
                 self.read_strong(&IndexKey::new(strong_bucket.id, key))
                     .await?;
                 let receipt = self
@@ -267,9 +268,9 @@ impl Keys {
     /// Reads a key so that the result includes every acknowledged write, even in a bucket whose
     /// normal reads may miss one.
     ///
-    /// `expected_writes` are the ids of writes that the caller has seen in the change log. A log
-    /// entry can be visible before its write has reached a quorum. If the first read lacks one of
-    /// these writes, a second read therefore queries all live owners.
+    /// `expected_writes` are the ids of writes that the caller has seen in the bucket's change log.
+    /// A log entry can be visible before its write has reached a quorum, so the first read may lack
+    /// one of these writes. In that case, a second read queries all live owners.
     pub async fn read_acknowledged(
         &self,
         bucket: &Bucket,

@@ -1,5 +1,5 @@
-//! Creates ("mints") every new version of a key. All of these go through `Keys::mint`: single-node
-//! writes, replicated writes, writes that are reapplied with a higher timestamp, and imported rows.
+//! Creates ("mints") new versions of keys. `Keys::mint` handles single-node writes, replicated
+//! writes, writes that are reapplied with a higher timestamp, and imported rows.
 //!
 //! - An *object* is the stored state of a key: its concurrent values (*siblings*) and its causal
 //!   history.
@@ -338,8 +338,8 @@ impl Keys {
     }
 
     /// Builds the object of a restored key, for the caller to merge into the key's replicas. The
-    /// object's dots do not come from the partition's counter, so they could collide with this
-    /// node's other dots. They therefore use a new random actor (writer id).
+    /// object's dots use a new random actor (writer id). Their counters do not come from the
+    /// partition's counter, so with this node's usual actor they could collide with other dots.
     pub(super) fn mint_restored(
         &self,
         key: &IndexKey,
@@ -397,8 +397,8 @@ impl Keys {
     }
 
     /// Returns the wall-clock time from which the bucket's new timestamps are derived. If the
-    /// bucket is shared with a linked cluster at a second site, the time includes the clock offset
-    /// between the sites.
+    /// bucket is replicated with a linked remote cluster, the time includes the clock offset
+    /// between the two clusters.
     pub fn version_clock_ms(&self, view: &View, bucket: BucketId) -> u64 {
         let offset_ms = if view.is_linked_bucket(bucket) {
             view.state.sections.site.clock_offset_ms
@@ -422,9 +422,9 @@ impl Keys {
             return AddNotePolicy::NoNotes;
         }
 
-        // An owner (replica) that was unreachable may still deliver a duplicate of an increment, so
-        // the notes must then be kept longer. An owner that has been up since this cutoff is
-        // stable: it has had time to replicate all its writes.
+        // The notes must be kept longer unless all owners (replicas) are stable, because an owner
+        // that was unreachable may still deliver a duplicate of an increment. An owner is stable if
+        // it has been up since this cutoff, and so has had time to replicate all its writes.
         let stable_cutoff_ms = MonotonicTime::now()
             .as_millis()
             .saturating_sub(time::millis(IDEMPOTENCY_KEY_TTL));

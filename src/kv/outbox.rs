@@ -1,5 +1,6 @@
 //! Writes the strong (linearizable) keys of a bucket that has a sink. A *sink* is an external
-//! system that receives the changes in the bucket's change log.
+//! system that receives the bucket's changes. Those changes are recorded in the *change log*, an
+//! internal bucket.
 //!
 //! Each new version is first stored in the key's *outbox*, a list in the key's Paxos state. The
 //! writing node then moves the version to the change log. If that fails, the key's replicas move it
@@ -58,8 +59,8 @@ impl Keys {
                 action: Action::Delete,
                 ..
             } => (0, Content::Tombstone),
-            // This node does not know the resulting value of these operations. The key's replicas
-            // log that value instead.
+            // This node cannot log these operations, because it does not know their resulting
+            // value, such as the result of a patch. The key's replicas log any new version later.
             Operation::Write { .. }
             | Operation::Read
             | Operation::Trim(_)

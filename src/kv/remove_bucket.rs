@@ -13,8 +13,9 @@ impl Keys {
     /// Removes a bucket with all its data, and cancels any unfinished restore of the bucket.
     /// Refuses to remove a bucket that the deployed app declares.
     ///
-    /// The caller passes the app's buckets as `app_buckets`. The cluster's replicated state lists
-    /// them only once the cluster uses version 4 of the data formats (format level 4).
+    /// `app_buckets` are the buckets that the app declares. The caller must pass them, because the
+    /// cluster's replicated state does not list them before version 4 of the data formats (format
+    /// level 4).
     pub async fn remove_bucket(
         &self,
         caller: &Caller,

@@ -154,8 +154,9 @@ impl Replica {
             }
         }
 
-        // The partition may have moved during the wait, and the new owners' copy may lack the
-        // merged object. In that case, do not acknowledge the merge under the old epoch.
+        // The partition may have moved during the wait, and its new owners may have copied it
+        // before the merge was durable. In that case, do not acknowledge the merge under the old
+        // epoch.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let to_merge_result = |result| match result {
@@ -226,8 +227,8 @@ impl Replica {
         forwarded_write: ForwardedWrite,
         deadline: MonotonicTime,
     ) -> Response {
-        // If this process was just suspended or stalled, the request may be old. Its sender may
-        // already have tried another owner.
+        // Refuse if this process was just suspended or stalled. The request may be old, and its
+        // sender may already have tried another owner.
         if pulse::has_just_resumed() {
             return Response::Refused(RefusalReason::Unavailable);
         }

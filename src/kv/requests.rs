@@ -142,8 +142,8 @@ pub struct ReadValue {
     pub context: String,
     /// The wall-clock time that the read uses for expiry.
     pub now_ms: u64,
-    /// The names of the strong fields that this read lacks. Only a record (a value in a `map`
-    /// bucket) has strong fields.
+    /// The names of the strong fields that are missing from this result. Only a record (a value in
+    /// a `map` bucket) has strong fields.
     pub unavailable_fields: Vec<String>,
 }
 
@@ -201,9 +201,8 @@ impl Keys {
         Ok(owners)
     }
 
-    /// Writes one key of `bucket`. A record (a value in a `map` bucket) stores its strong fields in
-    /// a separate bucket. One call therefore writes either the strong fields or the other fields,
-    /// never both.
+    /// Writes one key of `bucket` only. The strong fields of a record (a value in a `map` bucket)
+    /// are stored in a separate bucket, so they need their own call.
     pub(super) async fn put_into_bucket(
         &self,
         view: &View,
@@ -535,8 +534,8 @@ impl Keys {
         let local_node = self.local_node();
         let is_sole_owner = self.is_sole_owner(assignment);
         // A patch without an idempotency key must not be retried. A retry is recognized by its
-        // operation id, but a frequently written key may forget that id before the retry arrives. A
-        // counter increment would then be applied twice.
+        // operation id in the key's deduplication records. On a frequently written key, that record
+        // may be evicted before the retry arrives. A counter increment would then be applied twice.
         let must_not_repeat = matches!(request.update.action, Action::Patch(_))
             && !request.update.has_idempotency_key;
 
@@ -584,8 +583,9 @@ impl Keys {
             match self.write_locally(&request).await {
                 Ok(local_write) => self.finish_write(request, local_write).await,
                 Err(NodeError::Corrupt { .. }) if has_other_owner() => {
-                    // The local copy is corrupt, so forward the write. Forwarding may send it to
-                    // several owners, so it needs deduplication. Undo `mark_as_never_repeated`.
+                    // The local copy is corrupt, so forward the write. Forwarding may send the
+                    // write to several owners, so it needs deduplication. Restore `dedup_until_ms`,
+                    // which `mark_as_never_repeated` may have cleared.
                     request.update.dedup_until_ms = dedup_until_ms;
                     Box::pin(self.forward_write(&request)).await
                 }
@@ -834,8 +834,8 @@ impl Keys {
     ) -> bool {
         match reference {
             Some(reference) if object.context.includes(&reference.context) => true,
-            // The key was absent. A strong key keeps no history while absent, so `object` could be
-            // from before a deletion.
+            // The key was absent in `reference`. A strong key keeps no history while absent, so its
+            // `object` could predate a deletion and does not count as later.
             None => !self.is_strong(key),
             Some(reference) => {
                 self.is_strong(key)

@@ -38,7 +38,8 @@ const TASK_ROW_OVERHEAD_BYTES: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 /// The delay between two attempts to write a row.
 const ROW_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A row's expiry time counts as equal to the stored one if they differ by at most this much. An
-/// exact match is unlikely, because a row has a TTL that starts only when it is written.
+/// exact match is unlikely, because a row has only a TTL, and its expiry time is computed from the
+/// current time.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
 /// How long to retry a row of [`Keys::put_merged_row`]. Such a row may be dozens of MiB in size.
 const MERGED_ROW_TIMEOUT: Duration = Duration::from_secs(60);
@@ -319,8 +320,9 @@ impl Keys {
             RowComparison::of(local_object, &request.update.action, on_existing)
         };
 
-        // Only a last-write-wins (`lww`) row can be written without its own task. In a `siblings`
-        // bucket, a write must first read the versions that it replaces.
+        // Only a last-write-wins (`lww`) row can be written without its own task, because it needs
+        // no quorum read. In a `siblings` bucket, for example, a write must first read the
+        // concurrent values that it replaces.
         if may_compare_locally && request.update.kind == Kind::Lww && self.0.cluster.is_serving() {
             let effect = Cell::new(RowEffect::Added);
             let should_skip = |local_object: &Object| {
@@ -359,7 +361,8 @@ impl Keys {
         spawn_row_task(async move { kv.write_row(&request, check).await })
     }
 
-    /// Writes a record and its strong fields, one after the other.
+    /// Writes a record of a `map` bucket in a new task: first its other fields, then its strong
+    /// fields.
     fn write_record_in_task(
         &self,
         mut request: WriteRequest,

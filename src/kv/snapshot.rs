@@ -1,7 +1,8 @@
 //! Takes consistent snapshots of the whole cluster. A snapshot holds the data that would remain if
 //! all nodes lost power at the same moment (ADR 43 in `docs/internals/adr`).
 //!
-//! 1. Each node pauses (stops acknowledging writes), and freezes a view of its durable data.
+//! 1. Each node pauses (stops acknowledging writes), and freezes a read-only image of its durable
+//!    data.
 //! 2. Once the nodes have responded, the coordinator (the node that takes the snapshot) lets them
 //!    resume. The snapshot includes only the nodes that were still paused at that point.
 //! 3. A read of the snapshot merges the frozen data of a read quorum. It uses the partition owners
@@ -235,8 +236,8 @@ impl Keys {
     ) -> Response {
         let local_snapshots = &self.0.snapshots;
         let has_succeeded = match request {
-            // If this process was just suspended or stalled, the coordinator has already continued
-            // without this node.
+            // Refuse to freeze if this process was just suspended or stalled. The request may be so
+            // old that the coordinator has continued without this node.
             SnapshotRequest::Freeze => {
                 self.0.cluster.is_serving()
                     && !pulse::has_just_resumed()

@@ -62,9 +62,9 @@ use ringfort_store::partition::open::DiskStore;
 
 /// How long a request waits while no majority of the owners is reachable.
 const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a majority that is reachable but slow. Another node that forwarded
-/// the request waits for `OPERATION_BUDGET`. This limit is a little shorter, so that the result
-/// still reaches that node.
+/// How long a request waits for a majority that is reachable but slow. If the request was
+/// forwarded, its sender waits for `OPERATION_BUDGET`. This limit is a little shorter, so that the
+/// result reaches the sender in time.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
 /// The maximum total size of the large values that a node proposes concurrently. Beyond it, the
 /// proposals would slow each other down until all of them time out.
@@ -181,9 +181,9 @@ impl Strong {
     }
 
     /// Like [`Self::read_settled`], but uses a single-round read if this node is an owner and made
-    /// the key's last proposal. Such a read cannot miss a proposal in flight. Another node's
-    /// proposal must start with a prepare round, which the read would see. This node's own
-    /// proposals are visible in its replica or in its cache of promises.
+    /// the key's last proposal. Such a read cannot miss a proposal in flight. A proposal by another
+    /// node must start with a prepare round, which the read would see. A proposal by this node
+    /// shows in the local replica, or as a taken or revoked entry in `self.promises`.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -287,8 +287,8 @@ impl Strong {
         }
     }
 
-    /// Lets the first write of a new key skip the prepare round. The key must meet the conditions
-    /// of [`Promise::for_unused_key`].
+    /// Caches a Paxos promise for a new key, so that its first write can skip the prepare round.
+    /// The key must meet the conditions of [`Promise::for_unused_key`].
     pub fn claim_unused_key(&self, key: &IndexKey) {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
@@ -330,9 +330,9 @@ impl Strong {
 
     /// Returns a key's outbox: the chosen versions that may not be in the change log yet.
     pub async fn read_outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
-        // An owner calls this function after finding versions in its own replica's outbox. They may
-        // belong to an undecided proposal, and stay there until it is decided. So include this
-        // node's replica in the read, which forces that decision.
+        // An owner calls this function after finding versions in its own replica's outbox. Those
+        // versions may belong to an undecided proposal, and would stay in the outbox until the
+        // proposal is decided. Including this node's replica in the read forces that decision.
         let local_owner = self.read_local(key).map(|_| self.cluster.identity.node);
         match self.fast_read(key, local_owner.as_slice()).await? {
             ReadVerdict::Chosen(object) => Ok(Cell::from_object(object.as_deref()).state.outbox.0),
@@ -356,8 +356,9 @@ impl Strong {
         }
     }
 
-    /// Waits for the permits to propose a large value. Gives up after two thirds of
-    /// [`SLOW_MAJORITY_WAIT`], to leave the last third for the proposal.
+    /// Waits for the permits to propose a large value. Fails early if no majority is reachable.
+    /// Otherwise gives up after two thirds of [`SLOW_MAJORITY_WAIT`], to leave the last third for
+    /// the proposal.
     async fn reserve_large_value(
         &self,
         key: &IndexKey,

@@ -21,9 +21,9 @@ const HITS_MAX: usize = 30;
 /// At most this many occurrences of a word add to a section's score, so that long sections do not
 /// always win.
 const OCCURRENCES_MAX: usize = 4;
-/// The bonus that a query word earns for each of these: it is in the section's heading, it is in
-/// the page's title, or the section contains the whole multi-word query as a phrase. One bonus
-/// outweighs any number of occurrences of the word.
+/// The bonus that a query word earns for each of three conditions: the word is in the section's
+/// heading, the word is in the page's title, and the section contains the whole multi-word query as
+/// a phrase. One bonus outweighs any number of occurrences of the word.
 const SCORE_BONUS: usize = 2 * OCCURRENCES_MAX;
 /// Approximately how many bytes of context an excerpt shows before the first match.
 const EXCERPT_LEAD_BYTES: usize = 60;
@@ -103,7 +103,7 @@ pub fn search_pages<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
 }
 
 /// Whether a page is about internals or is the changelog. Such pages rank last, because most
-/// readers use or operate Ringfort.
+/// readers want to use or operate Ringfort, not to develop it.
 fn ranks_last(page: &Page) -> bool {
     page.address.starts_with("internals/") || page.address == "changelog"
 }

@@ -1,5 +1,6 @@
 //! Wraps a page or the search results in the common frame: the header and the navigation. The
-//! navigation is built from the chapters (second-level sections) and links of the index page.
+//! navigation mirrors the index page: each `<h2>` section there (a chapter) becomes a group of
+//! links.
 
 use askama::Template;
 

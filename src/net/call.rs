@@ -1,8 +1,9 @@
-//! Sends a node's HTTP requests to other servers. Users configure the URLs, and must not be able to
-//! use them to reach other hosts on this machine's network (server-side request forgery). Their
-//! requests are therefore limited to loopback and to the hosts in the configured allowlist
-//! `may_call`. A URL from an admin is exempt from the allowlist. Only scheduled imports and release
-//! downloads follow redirects.
+//! Sends a node's HTTP requests to other servers. Only scheduled imports and release downloads
+//! follow redirects.
+//!
+//! Users configure the URLs. To prevent server-side request forgery, a user's URL may point only to
+//! loopback or to a host in the configured allowlist `may_call`. A URL from an admin is exempt from
+//! the allowlist.
 
 mod pinned;
 pub mod proxy_error;
@@ -255,8 +256,9 @@ impl Endpoint {
         (self.is_tls, &self.host, self.port) == (other.is_tls, &other.host, other.port)
     }
 
-    /// Whether a resolved address is allowed. A link-local address is allowed only if the URL's
-    /// host is an IP address, not a name.
+    /// Whether this endpoint may connect to `address`, to which its host has resolved. A host name
+    /// must not resolve to a link-local address. Such an address is allowed only if the URL states
+    /// it literally.
     fn may_resolve_to(&self, address: &SocketAddr) -> bool {
         !is_link_local(address) || self.host.parse::<IpAddr>().is_ok()
     }

@@ -1,8 +1,10 @@
-//! The transport between the nodes of a cluster. It has one listener. To each known node, it dials
-//! one connection per *lane*. A lane is a class of traffic: gossip, Raft control, requests or bulk
-//! data. A node sends requests on the connections that it dialled, and each response returns on the
-//! same connection. Unknown nodes are refused. A caller without a certificate (a *guest*) can only
-//! request to join, through [`Inbox::on_join_request`].
+//! The transport between the nodes of a cluster. Each node has one listener, and dials one
+//! connection per *lane* to every known node. A lane is a class of traffic: gossip, Raft control,
+//! requests or bulk data. A node sends requests on the connections that it dialled, and each
+//! response returns on the same connection.
+//!
+//! A node that is not a known member may use at most the control lane. A caller without a
+//! certificate (a *guest*) can only request to join, through [`Inbox::on_join_request`].
 //!
 //! The transport never retries or stores a message. It drops what it cannot send and reports that
 //! to the caller. Queues are bounded: a full gossip queue drops its oldest message, and the other
@@ -123,8 +125,8 @@ pub trait Inbox: Send + Sync + 'static {
     fn is_key_trusted(&self, certificates: &PresentedCertificates) -> bool;
 
     /// Whether a node that is missing from the local member list may use the control lane. Such a
-    /// node may be a new member, and this node can learn that only through the control lane.
-    /// Returns false for a removed node that is no longer a Raft voter.
+    /// node may be a new member, and this node can learn that only through the control lane. A
+    /// removed node may use the lane only while it is still a Raft voter.
     fn may_use_control_lane(&self, node: NodeId) -> bool;
 
     /// Handles the discovery that two machines have the same node id, possibly this node's id.
@@ -593,10 +595,10 @@ impl Shared {
         let Some(peer) = self.peer(node) else { return };
         let previous_hint = peer.address_hint.lock().replace(address);
 
-        // Redial only if the peer had no hint yet. Redialling at every hint could cause a busy loop
-        // after peers A and B have swapped addresses. A dial for A reaches B and adds a hint for B,
-        // and vice versa. If both peers also refuse this node at their new addresses, each dial
-        // would immediately trigger the next.
+        // Redial only if the peer had no hint yet, to avoid a busy loop. Suppose that peers A and B
+        // have swapped addresses, and both refuse this node. A dial for A then reaches B, which
+        // adds a hint for B. The redial for B fails at the hinted address, tries B's old address
+        // and reaches A. That adds a hint for A, and so on without any backoff.
         if previous_hint.is_none() {
             peer.redial_down_lanes();
         }

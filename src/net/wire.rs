@@ -13,9 +13,10 @@
 //! A long message spans consecutive frames. The last frame has the message's kind, and the earlier
 //! frames have the kind `Part`.
 //!
-//! The checksum detects corruption that happens before encryption, which TLS cannot detect. The
-//! layout of the handshake frames (Hello and Refusal) never changes. Even incompatible releases can
-//! therefore exchange the reason for a refusal.
+//! The checksum detects corruption that happens before encryption, which TLS cannot detect.
+//!
+//! The layout of the handshake frames (Hello and Refusal) never changes, so even incompatible
+//! releases can exchange the reason for a refusal.
 
 use ringfort_base::checksum;
 use ringfort_base::limits::{PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};

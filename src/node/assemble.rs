@@ -604,8 +604,8 @@ fn unsent_keys_callback(second_site: Arc<SiteService>) -> FindUnsentTombstones {
 }
 
 /// Returns the callback through which `Ring` gets the time of a node's last log line. The time
-/// comes from the black box, which stores copies of other nodes' logs. `Ring` cannot call
-/// `BlackBox` directly, because its crate cannot depend on the `diagnostics` crate.
+/// comes from `BlackBox`, which stores copies of other nodes' logs. `Ring` cannot call `BlackBox`
+/// directly, because its crate cannot depend on the `diagnostics` crate.
 fn last_log_time_callback(black_box: Arc<BlackBox>) -> FindLastLogTime {
     Box::new(move |node_id| {
         let black_box = black_box.clone();

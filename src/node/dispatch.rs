@@ -112,8 +112,9 @@ impl Node {
                 self.cluster.observe_log_timestamp(frame.log_stamp);
 
                 // The purge floor is the watermark up to which tombstones were purged. The response
-                // states the floor under which its data was read. Read the floor before the data,
-                // so that a concurrent purge cannot make the stated floor too high.
+                // carries the floor that applied when its data was read. Read the floor before the
+                // data. Otherwise a concurrent purge could raise the floor in between, and the
+                // response would carry too high a floor.
                 let partition = frame.partition();
                 let purge_floor = partition.map_or(0, |partition| {
                     self.raise_and_get_purge_floor(partition, &frame)
@@ -182,8 +183,8 @@ impl Node {
     }
 
     /// Returns this node's purge floor (the watermark of tombstone purging) for a partition. If the
-    /// request reads objects, first raises the floor to the sender's floor. The sender discards
-    /// objects that were read under a floor lower than its own.
+    /// request reads objects, first raises the floor to the sender's floor. Otherwise the sender
+    /// would discard the objects, as it does whenever the responder's floor is lower than its own.
     fn raise_and_get_purge_floor(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
         if matches!(
             frame.request,
@@ -194,8 +195,8 @@ impl Node {
         self.store.purge_floor(partition)
     }
 
-    /// Handles the requests that [`is_served_in_any_state`] accepts. The last branch is for
-    /// `Request::LastSeenPositions`.
+    /// Handles the requests that [`is_served_in_any_state`] accepts. The final `else` branch
+    /// handles `Request::LastSeenPositions`.
     async fn dispatch_in_any_state(&self, sender: NodeId, request: Request) -> Response {
         if let Request::Diagnosis(request) = request {
             Response::Diagnosis(Box::new(

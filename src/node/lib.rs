@@ -231,7 +231,7 @@ pub struct NodeSubsystems {
     /// Collects request rates and bucket sizes from all nodes.
     pub activity_collector: Arc<ActivityCollector>,
     pub status_reporter: Arc<StatusReporter>,
-    /// Describes each piece of the cluster's replicated state for operators.
+    /// Describes each component of the cluster's replicated state for operators.
     pub shared_state_report: Arc<SharedStateReporter>,
     /// Creates diagnostic bundles for support.
     pub bundles: Arc<Bundles>,

@@ -21,8 +21,8 @@ use ringfort_runtime::error::NodeError;
 
 /// The delay between attempts to advance the migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The migration waits for each member to announce which release it runs. It stops waiting once the
-/// member has been continuously down, or continuously up, for this long.
+/// A member's `Liveness` is undetermined until it has been continuously up, or continuously down,
+/// for this long. Until then, the migration waits for the member to announce which release it runs.
 const LIVENESS_SETTLE_TIME: Duration = Duration::from_secs(15);
 /// How often this node logs why the migration is blocked.
 const WARNING_INTERVAL: Duration = Duration::from_secs(20);
@@ -77,9 +77,10 @@ pub async fn raise_format_level(node: &Node) -> Result<(), OlderPeerError> {
         if let Some(obstacle) = obstacle
             && time::mono() >= next_warning_at
         {
-            // Report readiness to systemd, although the node does not serve yet. The migration
-            // waits for the other machines. An operator who starts the machines one by one would
-            // otherwise hang in `systemctl start`.
+            // Report readiness to systemd, although the node does not serve yet. The migration may
+            // be waiting for machines that have not been started. Without this report,
+            // `systemctl start` would hang, and an operator who starts the machines one by one
+            // would never reach the next one.
             service::notify_ready();
             next_warning_at = time::mono() + WARNING_INTERVAL;
             tracing::warn!(

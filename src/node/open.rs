@@ -86,10 +86,10 @@ pub async fn open(
     unused::finish_cluster_change(&data_dir)?;
 
     let identity_dir = data_dir.subdir("identity");
-    // Check that the directory is not a copy of another machine's. This must precede any peer
-    // connection, because a copy would use that machine's identity. It must also precede
-    // `record_stage`. After that call, the supervisor process treats the directory as this node's,
-    // and reports any exit to the peers.
+    // Check that the directory is not a copy of another machine's. The check must precede any peer
+    // connection, because a copy would connect with that machine's identity. The check must also
+    // precede `record_stage`, because from then on the supervisor process reports any exit to the
+    // peers under this directory's identity.
     let other_nodes = check_not_copied(&options, &data_dir, &identity_dir).await?;
     flight::record_stage(Stage::HoldsDataDir);
 
@@ -166,11 +166,11 @@ pub async fn open(
     // At a first start, the store requires that directory to be empty.
     begin_incarnation(&marks_file, incarnation.number, &store);
 
-    // A wall clock that is wrongly ahead would delete values before they expire. So if `WallClock`
-    // has no saved history, it at first trusts the time only up to the previous start. That time is
-    // the last incarnation number, which is also a timestamp. With `None`, the clock is trusted at
-    // once, which is safe only without older values. A newly joined node receives older values from
-    // its peers, so it passes 0.
+    // A wall clock that is wrongly ahead would delete values before they expire. So a `WallClock`
+    // without saved history at first trusts the time only up to `previous_start_ms`:
+    // - After a restart, that is the previous incarnation number, which is also a timestamp.
+    // - On a newly joined node it is 0, because the node receives older values from its peers.
+    // - In a new cluster it is `None`: there are no older values, so the clock is trusted at once.
     let previous_start_ms = last_start_ms.or(identity.has_joined.then_some(0));
     let clock = WallClock::open(&data_dir.subdir("journal"), previous_start_ms)
         .map_err(io_error("reading what is known of the clock"))?;
@@ -278,8 +278,9 @@ fn restrict_identity_files(identity_dir: &Path) -> Result<(), NodeOpenError> {
     Ok(())
 }
 
-/// What is known before the stored data is opened: this node's identity, peer listener and
-/// addresses. If the node has just joined, also the peers named in the join response.
+/// This node's identity, peer listener and addresses, which are known before the stored data is
+/// opened. `known_peers` holds the peers named in the join response, and is empty unless the node
+/// has just joined.
 struct ResolvedIdentity {
     identity: Identity,
     known_peers: Vec<ExistingMember>,

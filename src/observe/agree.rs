@@ -3,9 +3,9 @@
 //! commands behind is merely lagging. Two nodes with different state after the same commands have
 //! diverged, which must never happen.
 //!
-//! Two digests are comparable only if they come from the same release and the same log index. User
-//! data is not compared by these digests, because nodes own different partitions. Anti-entropy
-//! repair compares the user data.
+//! Two digests are comparable only if they come from the same release and the same log index. This
+//! module does not compare user data, because nodes own different partitions. Anti-entropy repair
+//! does that.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -141,9 +141,9 @@ fn compare_with_peers(
     }
 }
 
-/// Whether the digest of `report` lacks a strict majority among the comparable nodes. Nodes are
-/// comparable if they have the same release and log index. If there are only two nodes and they
-/// differ, both lack a majority.
+/// Whether the digest of `report` lacks a strict majority among the comparable nodes, which are
+/// those with the same release and log index. If only two nodes are comparable and they differ,
+/// both lack a majority.
 fn lacks_majority(
     report: &NodeStateReport<'_>,
     reports: &[Option<NodeStateReport<'_>>],

@@ -337,8 +337,9 @@ impl Alarm {
         }
     }
 
-    /// Like [`Self::key`], but omits the node if several nodes can raise the alarm for one common
-    /// cause. Their alarms then share a key, so only one notification (an SNMP trap) is sent.
+    /// Like [`Self::key`], but replaces the node with a placeholder if several nodes can raise this
+    /// alarm for one common cause. The alarms of those nodes then share a key, so only one
+    /// notification (an SNMP trap) is sent.
     pub fn deduplication_key(&self) -> AlarmKey {
         let is_mergeable =
             self.code.has_common_cause() && self.node.is_some() && self.parent_code.is_none();
@@ -394,7 +395,7 @@ impl Alarm {
     }
 }
 
-/// Whether two alarms have the same cause. Both alarms have `code`, and come from different nodes.
+/// Whether two alarms with the same `code`, raised by different nodes, have the same cause.
 pub fn is_same_cause(code: Code, facts: &AlarmFacts, other_facts: &AlarmFacts) -> bool {
     // These alarms list no resource (such as a bucket) to compare, so compare the digests of their
     // `cause` texts.

@@ -94,9 +94,9 @@ impl Summary {
         sort::by_key(&mut spans, |span| span.from_ms);
         let up_spans = || spans.iter().filter(|span| span.cause.is_none());
 
-        // Take the last check of each running machine, and end the summary at the earliest of them.
-        // A later time might wrongly count as down, because a machine's next check can still show
-        // that the cluster was up.
+        // End the summary at the latest time that every running machine has checked. A later moment
+        // might wrongly count as down, because a machine that has not checked it yet may still
+        // observe the cluster as up.
         let latest_ms = spans
             .iter()
             .map(|span| span.to_ms)

@@ -132,9 +132,9 @@ impl CrashId {
     /// The key that sorts reports, oldest first.
     ///
     /// A report dated more than a day in the future comes from a wrong clock, and sorts before all
-    /// others. The reports that sort first are deleted first, so a future-dated report would
-    /// otherwise outlive correctly dated reports. The one-day margin tolerates a peer whose clock
-    /// is set to the wrong time zone.
+    /// others. Reports are deleted in this order, so without that rule a future-dated report would
+    /// outlive correctly dated ones. The one-day margin tolerates a peer whose clock is set to the
+    /// wrong time zone.
     pub fn sort_key(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
@@ -395,8 +395,8 @@ impl Report {
     #[must_use]
     pub fn finalize(self) -> Self {
         // The fingerprint must not depend on the app's version, so replace the version in the
-        // reason with a constant. `fingerprint` ignores numbers, but that is not enough: it would
-        // still see `2.0` as `#.#`, and `2.0.0-beta` as `#.#.#-beta`.
+        // reason with a constant. It is not enough that `fingerprint` replaces numbers with `#`:
+        // the versions `2.0` and `2.0.0-beta` would still differ, as `#.#` and `#.#.#-beta`.
         let normalized_reason = match &self.app_version {
             Some(version) => self
                 .reason

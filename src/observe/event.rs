@@ -29,8 +29,8 @@ const RETAINED_EVENTS_MAX: usize = 1000;
 const REPAIR_IDLE_CHECKS: u8 = 3;
 /// Each node reports its repairs at most once in this interval, as one timeline entry. That is at
 /// most thirty entries per node and hour, so even constant repairs do not flood the timeline. The
-/// interval must not be much longer, because the timeline links an entry to its cause only within
-/// `TIMELINE_CAUSE_WINDOW_MS`.
+/// interval must not be much longer, because the timeline links an entry to the event that caused
+/// it only if they are at most `TIMELINE_CAUSE_WINDOW_MS` apart.
 const REPAIR_REPORT_INTERVAL_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
@@ -653,8 +653,8 @@ pub struct NumberedEvent {
     pub event: Event,
 }
 
-/// The tail of the timeline in memory. It holds the last `RETAINED_EVENTS_MAX` events of any kind,
-/// and also the last `RETAINED_EVENTS_MAX` persistent events.
+/// The most recent events, held in memory. It holds the last `RETAINED_EVENTS_MAX` events of any
+/// kind, and also the last `RETAINED_EVENTS_MAX` persistent events.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecentEvents {
     last_seq: u64,

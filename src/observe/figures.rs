@@ -1,7 +1,7 @@
-//! Defines the metrics, here called figures, that help to explain a node's last minutes before a
-//! failure. A sample of all figures is written as a [`LogRecord`] with the target [`LOG_TARGET`].
-//! It is therefore stored and copied to other nodes like any log line. A sample omits values that
-//! are zero or unknown.
+//! Defines the metrics (`Figure`) that help to explain a node's last minutes before a failure. A
+//! sample of all metrics is written as a [`LogRecord`] with the target [`LOG_TARGET`], so it is
+//! stored and copied to other nodes like any log line. A sample omits values that are zero or
+//! unknown.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,8 @@ use ringfort_proto::diagnostics::stamp::Stamp;
 /// The log target of samples.
 pub const LOG_TARGET: &str = "figures";
 
-/// A measured quantity. Add new variants at the end, and never reorder them, because charts and
-/// tables follow their order.
+/// A metric. Add new variants at the end, and never reorder them, because charts and tables follow
+/// their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Figure {
     /// The resident bytes of the process.
@@ -59,7 +59,7 @@ pub enum Figure {
     SchedulingDelay,
 }
 
-/// Each figure with its name in log records and in the API.
+/// Each metric with its name in log records and in the API.
 pub const FIGURES: [(Figure, &str); 24] = [
     (Figure::ResidentBytes, "memory_bytes"),
     (Figure::MachineFreeBytes, "machine_free_bytes"),
@@ -87,7 +87,7 @@ pub const FIGURES: [(Figure, &str); 24] = [
     (Figure::SchedulingDelay, "lag_ms"),
 ];
 
-/// The values of a node's figures at one moment.
+/// The values of a node's metrics at one moment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FigureSample {
     /// When the sample was taken, as a hybrid logical clock timestamp.

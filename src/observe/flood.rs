@@ -94,8 +94,8 @@ impl<Site: Ord + Copy> LogRateLimiter<Site> {
         FloodVerdict::Dropped
     }
 
-    /// Returns the call sites that have gone quiet, each with its unreported number of dropped
-    /// lines.
+    /// Returns each quiet call site that has unreported drops, with their count, and resets that
+    /// count.
     pub fn take_quiet_site_drops(&mut self, now_ms: u64) -> Vec<(Site, u64)> {
         let mut reports = Vec::new();
         for (site, bucket) in &mut self.sites {

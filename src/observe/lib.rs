@@ -2,8 +2,8 @@
 //! and log records. The timeline is the stored history of events. The crate `diagnostics` supplies
 //! the observations and acts on the results.
 //!
-//! This crate does no I/O and reads no clock. The same holds for `proto`, the crate of protocol
-//! state machines. The two are separate because the protocol simulator needs only `proto`.
+//! Like `proto`, the crate of protocol state machines, this crate does no I/O and reads no clock.
+//! It is separate from `proto` because the protocol simulator does not need it.
 
 pub mod agree;
 pub mod alarm;

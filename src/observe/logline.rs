@@ -25,11 +25,12 @@ pub mod merge;
 mod tests;
 pub mod text;
 
-/// The maximum length of a message. A longer message is truncated and marked as such. The limit for
-/// a whole encoded line is more than twice as high, which leaves room for JSON escapes.
+/// The maximum length of a message. A longer message is truncated and marked as such.
+/// `LOG_LINE_BYTES_MAX`, the limit for the whole encoded line, is more than twice this value, to
+/// leave room for JSON escapes.
 const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
-/// The maximum number of fields in a record. The same limit applies to spans. Ringfort's logging
-/// calls use fewer than half as many.
+/// The maximum number of fields in a record, and also of spans. Ringfort's own logging calls stay
+/// below half of this limit.
 pub(crate) const LOG_FIELDS_MAX: usize = 24;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -157,8 +158,8 @@ fn parse_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// The Bloom filter bits of a log target: one bit for the target and one for each parent module
-/// path. Each stored block of lines has the union of its lines' bits. A search for a module path
-/// skips every block that lacks the path's bit.
+/// path. Log files store lines in blocks, and each block records the union of its lines' bits. A
+/// search for a module path can then skip every block that lacks that path's bit.
 pub fn target_bits(target: &str) -> u128 {
     let parent_paths = target
         .match_indices("::")

@@ -1,8 +1,8 @@
 //! Time series of outcomes. An outcome is the result that a client received for a request. Each
-//! machine records a [`history`] of its outcomes. `shift` detects a lasting rise or fall in one
-//! cluster-wide series, and [`trends`] chooses which of those changes to report. [`faults`] finds
-//! calls that fail or have slowed down. [`causes`] groups trends and faults by root cause, using
-//! the graph of [`dependencies`].
+//! machine records a [`history`] of its outcomes. The histories are merged into cluster-wide
+//! series. `shift` detects a lasting rise or fall in one series, and [`trends`] chooses which of
+//! those changes to report. [`faults`] finds calls that fail or have slowed down. [`causes`] groups
+//! trends and faults by root cause, using the graph of [`dependencies`].
 
 pub mod causes;
 pub mod dependencies;
@@ -26,7 +26,7 @@ use ringfort_proto::resource::{CallerLabel, Resource, VISITORS_LABEL};
 pub const APP_CALLS: &str = "calls of the app";
 pub const DELETES: &str = "deletes";
 pub const OTHER_REQUESTS: &str = "other requests for data";
-/// Requests by which devices go offline: each deletes the device's presence entry.
+/// Requests in which a device deletes its presence entry, to announce that it is going offline.
 pub const PRESENCE_DELETES: &str = "sign-offs";
 pub const OBJECT_CALLS: &str = "calls of objects";
 pub const READS: &str = "reads";
@@ -41,8 +41,7 @@ pub const METHOD_CALLS: &str = "method calls";
 /// Requests in which external programs poll for the next run of a scheduled task.
 pub const TASK_POLLS: &str = "requests for a run";
 
-/// The name of the export that handles the app's HTTP requests. An export is a function of the
-/// deployed app.
+/// The name of the HTTP request handler that the deployed JavaScript app exports.
 pub const HTTP_HANDLER_EXPORT: &str = "fetch";
 
 pub const OK: &str = "ok";
@@ -138,8 +137,8 @@ impl Series {
         }
     }
 
-    /// The catch-all series. Once a history holds the maximum number of series, it counts new kinds
-    /// of outcome here.
+    /// The catch-all series. If a history has no room for a new counter series, it adds that
+    /// series' counts to this one.
     pub fn overflow() -> Self {
         Self::new(
             "other outcomes",
@@ -153,8 +152,8 @@ impl Series {
     /// `None` for an API error code.
     fn category_and_phrase(&self) -> (ResultCategory, Option<&'static str>) {
         let (category, phrase) = match self.result.as_str() {
-            // These requests include polling by tools and by standby instances of client programs.
-            // Such polling has an arbitrary rate, so a change in the rate is meaningless.
+            // `OTHER_REQUESTS` includes polling by tools and by standby instances of client
+            // programs. Such polling has an arbitrary rate, so a change in the rate is meaningless.
             OK if self.activity == OTHER_REQUESTS => (ResultCategory::Ignored, "succeed"),
             // Ignore the series of the app's HTTP handler, because the `APP_CALLS` series count the
             // same requests and also name the caller.
@@ -253,10 +252,10 @@ impl Series {
         !self.token.is_empty() && !self.is_sent_by_app() && !is_successful_batch
     }
 
-    /// The position of the counted work in the chain that a client request triggers. For example,
-    /// the request (0) calls an app function (1), which enqueues a job (2), which a worker runs
-    /// (3). All other work is stage 4. When several rates fall together, the lowest stage is taken
-    /// as the origin.
+    /// Returns the stage of the counted work in the chain that a client request triggers. For
+    /// example, a request (stage 0) calls an app function (1). The function enqueues a job (2), and
+    /// a worker runs the job (3). Gauges are stage 0, and all other work is stage 4. When several
+    /// rates fall together, the series with the lowest stage is taken as the cause.
     fn processing_stage(&self) -> u8 {
         match self.activity.as_str() {
             JOB_TAKES | JOB_REPORTS | JOB_ATTEMPTS | "starts of jobs" | "job runs" => 3,
@@ -268,9 +267,9 @@ impl Series {
         }
     }
 
-    /// Whether the result is abnormal for a healthy cluster. False for results that can be routine:
-    /// a failed precondition, a missing key, or a 4xx response from the app. Those are reported
-    /// only when their rate changes.
+    /// Whether the result is abnormal for a healthy cluster. Returns false for results that can be
+    /// routine, such as a failed precondition, a missing key, or a 4xx response from the app. Those
+    /// can be reported as trends, but are not faults on their own.
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
             // A visitor (a caller who is not signed in) can be anybody, so a visitor's bad requests

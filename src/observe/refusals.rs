@@ -21,11 +21,11 @@ pub mod recent;
 pub const GROUPS_MAX: usize = 256;
 /// The longest pause within a streak of refusals. After a longer pause, a new streak begins.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
-/// A streak with many refusals ends after a quiet period of three times its longest pause. This
-/// constant is the lower bound for that period.
+/// The minimum quiet time that ends a streak. A streak with many refusals ends once it has been
+/// quiet for three times its longest pause, but never sooner than this.
 const QUIET_MS_MIN: u64 = 15_000;
-/// The thresholds for a long streak, as `(refusal count, duration in milliseconds)`. A streak that
-/// reaches both comes from a program, not from a person who mistypes.
+/// The thresholds for a long streak, as `(refusal count, duration in milliseconds)`. They are high
+/// enough that only a program reaches both, and not a person who mistypes.
 const LONG_STREAK: (u64, u64) = (20, 30_000);
 /// Like [`LONG_STREAK`], for requests with a token that the cluster has issued. A single device
 /// that retries every 30 seconds reaches these thresholds.
@@ -230,8 +230,8 @@ impl RefusalTable {
     }
 
     /// If the table is full, evicts one group. Groups that have stopped failing are evicted first,
-    /// then those with the fewest refusals. A client that keeps inventing bucket names creates
-    /// groups with one refusal each. So it cannot evict a group that keeps failing.
+    /// then those with the fewest refusals. So a client that keeps inventing bucket names cannot
+    /// evict a group that keeps failing: each invented name creates a group with only one refusal.
     fn evict_if_full(&mut self, monotonic_ms: u64) {
         if self.groups.len() < GROUPS_MAX {
             return;

@@ -12,8 +12,8 @@ use ringfort_base::exit::Exit;
 use ringfort_base::flight::truncate_text;
 use ringfort_base::limits::EXITS_BEFORE_RESCUE;
 
-/// A worker process counts as healthy once it has run this long. Startup exceeds this time only if
-/// a very long journal must be replayed.
+/// A worker process counts as healthy once it has run this long. Startup normally ends well before
+/// that, unless a very long journal must be replayed.
 const HEALTHY_UPTIME: Duration = Duration::from_secs(30);
 /// The size limit of an encoded [`RescueHandover`], which holds a few numbers and the exit reason.
 const RESCUE_HANDOVER_BYTES_MAX: usize = 16 * 1024;
@@ -28,8 +28,8 @@ const RESTART_PAUSES: [Duration; 5] = [
     Duration::from_secs(5),
 ];
 
-/// The pause before a restart. `earlier_exit_count` is the number of consecutive exits, excluding
-/// the latest.
+/// The pause before a restart. `earlier_exit_count` is the number of consecutive exits before the
+/// one that caused this restart.
 pub fn restart_pause(earlier_exit_count: u32) -> Duration {
     let index = usize::try_from(earlier_exit_count).unwrap_or(usize::MAX);
     RESTART_PAUSES

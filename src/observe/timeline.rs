@@ -51,8 +51,9 @@ pub struct TimelineEntry {
     /// The node that the entry is about, or `None` for the whole cluster.
     pub node: Option<NodeId>,
     pub alarm_code: Option<String>,
-    /// Identifies the change on all nodes, so that their reports can be merged. Examples are a Raft
-    /// term and the number of a plan for a new cluster layout. 0 if the change has no such number.
+    /// A number that all nodes use for this change, so that their reports can be merged. Examples
+    /// are a Raft term and the number of a partition reassignment plan. It is 0 if the change has
+    /// no such number.
     pub change_number: u64,
     /// The user who requested the change.
     pub requested_by: Option<String>,
@@ -165,8 +166,8 @@ impl TimelineEntry {
     }
 
     /// Whether this entry reports a presumed crash: at its next start, the node inferred that it
-    /// had crashed, but found no recorded cause. A peer's report from the time of the crash is more
-    /// precise.
+    /// had crashed, but found no crash report. If a peer has reported the same crash, the peer's
+    /// report is more precise.
     fn is_presumed_crash(&self) -> bool {
         self.facts.crash == Some(CrashCause::Unrecorded)
     }
@@ -186,8 +187,9 @@ impl TimelineEntry {
             || resource::contains_all(&self.facts.resources, &other.facts.resources))
     }
 
-    /// The node that this entry is about, as part of the merge key. Returns `None` for an alarm
-    /// that many nodes raise for one common cause, so that their reports are merged.
+    /// The node to compare when merging reports, which is normally `self.node`. For an alarm that
+    /// many nodes raise for one common cause, returns `None`, so that the alarms of all those nodes
+    /// are merged.
     fn merge_key_node(&self) -> Option<NodeId> {
         if self.code().is_some_and(Code::has_common_cause) {
             None
@@ -320,7 +322,7 @@ fn is_duplicate(timeline: &[LinkedEntry], index: usize, entry: &TimelineEntry) -
         && existing_entry.entry.is_same_change(entry)
 }
 
-/// A filter for the entries that may have caused a given entry. That entry is called the effect.
+/// A rule that selects the possible causes of a given entry (the effect).
 struct CauseRule {
     kind: Kind,
     code: Option<Code>,
@@ -329,8 +331,9 @@ struct CauseRule {
     /// The cause may also be reported after its effect. For example, a node reports its crash only
     /// after it has restarted. The search for such a cause ends shortly after the node is up again.
     may_lag_until_up: bool,
-    /// The cause may also be reported up to a few seconds after its effect. This flag also limits
-    /// the backward search, which stops at the node's latest `MemberSuspect` or `MemberDown` entry.
+    /// The cause may also be reported up to `MERGE_WINDOW_MS` after its effect. In addition, an
+    /// earlier cause counts only if it follows the node's latest `MemberSuspect` or `MemberDown`
+    /// entry. So a start before an outage does not explain the node's return.
     may_lag_briefly: bool,
     /// If set, the cause must be reported after the effect, with at most this delay.
     report_delay_max_ms: Option<u64>,
@@ -451,9 +454,9 @@ fn cause_has_ended(timeline: &[LinkedEntry], cause_index: usize, effect_index: u
                 end.kind() == Some(Kind::NodeStarted) && end.node == Some(cause.reporter);
             is_cleared || has_restarted
         }),
-        // After a restart, a node reports `MemberUp` for all its peers, though they started long
-        // ago. To avoid linking those late reports to the old start, a start stops counting as a
-        // cause once its node has been reported up.
+        // When node A restarts, it reports `MemberUp` for each peer B, even if B started long ago.
+        // B's start is not the cause of that report. So B's start stops counting as a cause once B
+        // has been reported up.
         Some(Kind::NodeStarted) if is_member_up => {
             possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
         }
@@ -471,9 +474,9 @@ fn explains_crash(crash: &TimelineEntry, alarm: &TimelineEntry) -> bool {
     }
 }
 
-/// Finds the cause of `timeline[index]`. Tries the rules in order, and returns the first match. If
-/// a rule matches several entries, it selects the nearest one, and prefers earlier entries to later
-/// ones.
+/// Finds the cause of `timeline[index]`. Tries the rules in order, and returns the first match.
+/// Each rule selects the nearest matching entry before the effect. If there is none, some rules
+/// accept an entry after the effect.
 fn find_cause(timeline: &[LinkedEntry], index: usize) -> Option<EntryId> {
     let effect = &timeline.get(index)?.entry;
     let mut candidates = rules::possible_causes(effect)
@@ -481,8 +484,8 @@ fn find_cause(timeline: &[LinkedEntry], index: usize) -> Option<EntryId> {
         .filter_map(|rule| rule.find_match(timeline, index, effect));
 
     // A new layout (the assignment of partitions to nodes) is committed right after its cause, so
-    // take the latest candidate of all rules. For example, if a bucket is created and then a node
-    // joins, the join is the cause.
+    // ignore the order of the rules and take the latest candidate. For example, if a bucket is
+    // created and then a node joins, the join is the cause.
     let is_layout_commit = effect.kind() == Some(Kind::LayoutCommitted);
     let cause = if is_layout_commit {
         candidates

@@ -35,8 +35,9 @@ pub struct ClientCounts {
 struct WindowStep {
     started_at_ms: u64,
     total_requests: u64,
-    /// Request counts by the Misra-Gries algorithm: when the map is full, a request from an
-    /// untracked client decrements every count.
+    /// Approximate request counts, kept with the Misra-Gries algorithm. When the map is full, a
+    /// request from an untracked client decrements every count. Clients whose count reaches 0 are
+    /// removed.
     counts_by_client: BTreeMap<Client, u64>,
 }
 

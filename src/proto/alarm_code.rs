@@ -336,8 +336,8 @@ impl Code {
                 "removed",
                 "was removed from the cluster and cannot come back",
             ),
-            // The 2 s clear delay, here and below, keeps the alarm raised until a node that has
-            // come back has responded once or twice.
+            // This code and several below have a clear delay of 2 s. It gives a node that has come
+            // back time to respond once or twice before the alarm clears.
             Self::Twin => critical(
                 1,
                 "twin",
@@ -485,8 +485,8 @@ impl Code {
                     .caused_by(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
             }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
-            // No raise delay, so that a clock jump is reported at once. Skew between nodes raises
-            // this alarm too, but the check for skew applies its own delay.
+            // No raise delay, so that a clock jump is reported at once. The other trigger of this
+            // alarm, skew between nodes, is already delayed by the code that detects it.
             Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
                 .with_delays_ms(0, 15_000),
             // The raise delay ignores a broken connection that is restored within a second or two.
@@ -671,8 +671,9 @@ impl Code {
         }
     }
 
-    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. For such
-    /// an alarm, only its cause text tells which token, bucket or job is affected.
+    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. The code
+    /// alone does not tell which token, bucket or job is affected: only the alarm's description of
+    /// its cause does.
     pub fn is_about_usage(self) -> bool {
         matches!(
             self,

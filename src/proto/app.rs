@@ -75,9 +75,10 @@ pub struct AppStateV3 {
     /// Whether a restore from a backup has suspended the app. No code of the app runs until an
     /// admin starts it.
     pub is_suspended: bool,
-    /// The buckets that any version of the app was allowed to write to, with the JavaScript calls
-    /// `me.put` and `me.enqueue`. The app's objects (stored class instances) may still hold
-    /// undelivered writes for these buckets.
+    /// The buckets that some versions of the app may write to, but others may not. The app's
+    /// objects (stored class instances) write with the JavaScript calls `me.put` and `me.enqueue`,
+    /// and those writes are delivered later. A write to a bucket in this set is delivered even if
+    /// the version that is active by then does not declare the bucket.
     pub writable_buckets: BTreeSet<String>,
 }
 

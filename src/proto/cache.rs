@@ -64,8 +64,9 @@ impl LastInvalidation {
 }
 
 impl SourcesDigest {
-    /// Hashes the versions of the sources. ETags alone are not enough (the ABA problem): if an
-    /// absent key is created and deleted again, it has its original ETag.
+    /// Hashes each source's key, ETag and fingerprint (the hash of its stored object). ETags alone
+    /// are not enough (the ABA problem): if an absent key is created and deleted again, it has its
+    /// original ETag.
     pub fn of<'s>(
         sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>,
         now_ms: u64,
@@ -82,8 +83,8 @@ impl SourcesDigest {
     }
 
     /// Returns the id for computing the result at `result_key` from these sources. An invalidation
-    /// changes the id, because the result of a computation that began earlier will be refused.
-    /// Later callers thus do not wait for that computation.
+    /// changes the id, so later callers take a new lease. They must not wait for a computation that
+    /// began before the invalidation, because its result will be refused.
     pub fn computation_id(
         self,
         result_key: &IndexKey,

@@ -5,9 +5,9 @@
 //! 1. The node that creates a new version of a key also creates a log [`entry`]. An entry is an
 //!    immutable object in the key's partition, so it has the same owners (replica nodes) as the
 //!    key. An owner counts towards the write's quorum only if it has stored both the version and
-//!    the entry. The entry is required even if a later write has already replaced the value. If the
-//!    write is retried or needs another round, each attempt creates its own entry. Hinted handoff,
-//!    repair, partition handoff and recovery move entries like any other object.
+//!    the entry. The owner must store the entry even if a later write has already replaced that
+//!    version. If the write is retried or needs another round, each attempt creates its own entry.
+//!    Hinted handoff, repair, partition handoff and recovery move entries like any other object.
 //! 2. A new sink receives an initial copy of the bucket. Adding the sink also raises the epoch
 //!    (configuration version) of every partition, which restarts the writes in progress. So the
 //!    sink misses no write: either the write ends before the copy reads its key, or it restarts and

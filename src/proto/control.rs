@@ -143,8 +143,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Whether the session is still valid. A session is also invalid if it expires more than twice
-    /// the session TTL from now. Such a session was created while the clock was far ahead, and
+    /// Whether the session is valid: it has not expired, and it expires within twice the session
+    /// TTL. A later expiry means that the session was created while the clock was far ahead, so it
     /// would last too long.
     pub fn is_valid_at(&self, now_ms: u64) -> bool {
         let remaining_lifetime =
@@ -202,8 +202,8 @@ pub struct State {
     pub departure_count: u64,
     /// Set while the copying of partitions to new owners (handoff) is paused on all nodes.
     pub handoff_pause: Option<HandoffPause>,
-    /// The progress of the rolling upgrade to another release. The derived serializer skips this
-    /// field and the fields below it, because the module [`stored`] serializes them.
+    /// The progress of the rolling upgrade to another release. The module [`stored`] serializes
+    /// this field and the fields below it, so the derived serializer skips them.
     #[serde(skip)]
     pub upgrade: Update,
     #[serde(skip)]
@@ -368,8 +368,7 @@ pub enum Command {
     ChangeSettings(settings::SettingChanges),
     Fleet(fleets::FleetCommand),
     /// Records that a full backup was restored at `at_ms`. New fencing tokens and document version
-    /// numbers will then exceed all those that the backed-up cluster issued. See the module
-    /// `floors`.
+    /// numbers then exceed all those that the original cluster issued. See the module `floors`.
     RecordFullRestore {
         at_ms: u64,
     },
@@ -464,8 +463,8 @@ impl Applied {
     }
 }
 
-/// If a token is restricted to certain buckets and key prefixes (its areas), its audit text ends
-/// with this marker and the list of areas.
+/// In an audit text, precedes a token's areas (the buckets and key prefixes that it is restricted
+/// to) if they are in backticks. New audit texts put the areas in curly quotes, and do not match.
 pub const TOKEN_AREAS_MARKER: &str = ", only in `";
 
 impl State {
@@ -615,10 +614,10 @@ impl State {
                 self.sections.operations.apply_audit_entry(&entry);
             }
 
-            // Below format level 4, the pending admin operations are not stored, and a restarted
-            // node derives them from the remaining audit entries. A running node must reach the
-            // same result, so it derives them again after every eviction of audit entries. An
-            // eviction changes the log's anchor, the start of its hash chain.
+            // Below format level 4, the pending admin operations are not stored. A restarted node
+            // derives them from the audit entries that have not been evicted. To reach the same
+            // result, a running node derives them again after every eviction. An eviction shows as
+            // a change of the log's anchor (the start of its hash chain).
             if self.level() < FormatLevel::FOUR
                 && anchors_before != (self.audit.anchor(), self.access_audit.anchor())
             {
@@ -628,8 +627,8 @@ impl State {
         Ok(applied)
     }
 
-    /// Whether the author is a read-only user or token. That is the case if none of the author's
-    /// scopes allows changing the cluster or writing to all data.
+    /// Whether the author is a read-only user or token: one without the scopes `Admin`, `Operate`,
+    /// `Data` and `Routes`.
     fn is_read_only_author(&self, author: &Attribution) -> bool {
         let scopes = match author.via {
             Via::Session => self.users.get(&author.name).map(|user| &user.scopes),
@@ -655,8 +654,8 @@ impl State {
         }
 
         self.cluster_identity = Some(identity);
-        // Do not lower the id counters. A recovery from a lost control state has set them above
-        // every id that the lost state may have issued.
+        // Do not lower the id counters. If this bootstrap is part of a recovery, they are already
+        // above every id that the lost control state may have issued.
         self.next_bucket_id = self.next_bucket_id.max(1);
         self.next_token_id = self.next_token_id.max(1);
         self.add_first_member();

@@ -5,10 +5,10 @@
 //! started last; on a tie, the higher version number wins. A version that starts in the future is
 //! *staged*.
 //!
-//! The history of all documents is *sealed* (immutable) up to one common time. No command changes
-//! which versions were in force until that time, so every node gives the same answer about the
-//! sealed period. The only exception is [`DocumentCommand::ResetSeal`], which undoes the effect of
-//! wrong clocks.
+//! The history of all documents is *sealed* (immutable) up to one common time, `sealed_until_ms`.
+//! No command can change which version was in force at or before that time, so all nodes agree
+//! about that period. The only exception is [`DocumentCommand::ResetSeal`], which undoes the effect
+//! of wrong clocks.
 
 use std::collections::BTreeMap;
 
@@ -278,9 +278,9 @@ impl Document {
         .then_some(current)
     }
 
-    /// Checks `base_version`, the version that the author has seen. It is required while any
-    /// version is staged. The staged version will later override a change that starts before it, so
-    /// the author must not edit blindly.
+    /// Checks that `base_version`, the version that the author has seen, is the version in force or
+    /// the newest staged version. It may be omitted only if no version is staged. A staged version
+    /// will override any change that starts before it, and the author might be unaware of that.
     fn check_base_version(
         &self,
         name: &str,
@@ -434,8 +434,9 @@ impl Documents {
         let was_staged = draft
             .from_ms
             .is_some_and(|requested_ms| requested_ms > now_ms);
-        // For a version that is not staged, seal the history up to its start. The version is then
-        // in force even on a node whose clock is behind.
+        // Advance the seal to now or, for a version that is not staged, to the version's start.
+        // Nodes never treat the current time as earlier than the seal. So such a version is in
+        // force at once, even on a node whose clock is behind.
         self.sealed_until_ms = if was_staged { now_ms } else { from_ms };
 
         let Draft {
@@ -548,10 +549,10 @@ impl Documents {
         Ok(Applied::Removed)
     }
 
-    /// Moves the seal back to `at_ms`. A version that was meant to start at once may have a start
-    /// time after `at_ms`, because of a wrong clock. That time moves back too, so that the version
-    /// stays in force. Versions with `was_staged` keep their start time, and are staged again if it
-    /// is after `at_ms`.
+    /// Moves the seal back to `at_ms`, after a clock that was ahead has pushed it into the future.
+    /// That clock may also have given a future start time to versions that were meant to start at
+    /// once. Their start moves back to `at_ms` too, so that they stay in force. A version with
+    /// `was_staged` keeps its start time, so it is staged again if that time is after `at_ms`.
     fn reset_seal(&mut self, at_ms: u64) -> Applied {
         if !self.has_documents() {
             return Applied::Unchanged;

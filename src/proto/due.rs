@@ -1,5 +1,5 @@
 //! Schedules work on stored rows. A row is a JSON value in a strongly consistent bucket. Its field
-//! `due` holds the time at which the row becomes *due* for processing.
+//! `due` holds the time at which the row should be processed.
 //!
 //! This file decides which time range a node searches for due rows, and which of those rows the
 //! node handles. Each node searches its local index of the field. That index may be stale, so a
@@ -11,9 +11,9 @@ use crate::kv::index::{Definition, Type};
 
 /// The name of the field that holds the due time. Its index has the same name.
 pub const FIELD: &str = "due";
-/// How long a row must be overdue before any of its replicas handles it. Until then, only the row's
-/// primary (its first live replica) does. The other replicas take over because the primary may be
-/// unresponsive, or may have missed the write.
+/// How long only a row's primary (its first live replica) may handle the row once it is due. After
+/// this time the other replicas handle it too, because the primary may be unresponsive or may have
+/// missed the write.
 const TAKE_OVER_AFTER_MS: u64 = 5_000;
 /// Consecutive searches overlap by this much, because a row may reach the index only after a search
 /// has passed its due time.
@@ -60,10 +60,10 @@ impl Cursor {
             (self.start_ms, self.last_full_search_ms) = (0, now_ms);
         }
 
-        // A row may be written just before the clock jumps forward, and indexed just after. The row
-        // is then long overdue. To find it, the searches in the `OVERLAP_MS` after a jump also
-        // cover the time before the jump. The cursor's first search is treated as following a jump,
-        // because it has no earlier search to compare with.
+        // A row may be written just before the clock jumps forward, and be indexed just after. Its
+        // due time then lies far behind the cursor. To find such a row, all searches within
+        // `OVERLAP_MS` after a jump start from the time before the jump. The first search also
+        // counts as a jump, because `last_search_ms` starts at 0.
         let previous_search_ms = std::mem::replace(&mut self.last_search_ms, now_ms);
         if now_ms >= previous_search_ms + FULL_SEARCH_INTERVAL_MS {
             self.last_jump_ms = Some((previous_search_ms, now_ms));

@@ -1,6 +1,6 @@
-//! Defines how large values (files) are stored in chunks. A file has two parts: a metadata *row*
-//! and the chunks of an upload. The row is a [`FileMetadata`] in a strongly consistent bucket, and
-//! refers to the upload by its id. The chunks are in an internal last-write-wins bucket.
+//! Defines how large values (files) are stored in chunks. Each file has one metadata *row*: a
+//! [`FileMetadata`] value in a strongly consistent bucket. The chunks are in an internal
+//! last-write-wins bucket. Each chunk belongs to one upload, and the row refers to uploads by id.
 //!
 //! 1. An uploader picks a random id and records it in the row ([`Edit::Begin`]). Each edit is a
 //!    compare-and-set.
@@ -12,10 +12,11 @@
 //! 5. A sweeper deletes the chunks that a crash has orphaned. It first lists chunks, and only
 //!    **then** reads their row. A chunk is orphaned if the row does not refer to its upload.
 //!
-//! An upload id is added to its row before the first chunk is written, and a dropped id is never
-//! added again. So if the row does not refer to a listed chunk's upload, it never will. No chunk of
-//! a current file is therefore deleted, even if clocks are wrong. `features::files` performs these
-//! steps, and so does the simulator in `tests/sim/world/files.rs`.
+//! The sweeper never deletes a chunk of a current file, even if clocks are wrong. An upload id is
+//! added to its row before the first chunk is written, and a dropped id is never added again. So if
+//! the row does not refer to a listed chunk's upload, that upload was dropped for good.
+//!
+//! `features::files` performs these steps, and so does the simulator in `tests/sim/world/files.rs`.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,8 +30,8 @@ mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
 /// The chunk size, which is part of the stored format. It is small because each slow download holds
-/// one chunk in memory. It also limits wasted reads: a scan of the bucket that is adjacent to the
-/// chunks in the storage index reads one chunk too.
+/// one chunk in memory. A small size also limits wasted reads: a scan of a neighbouring bucket in
+/// the storage engine runs past that bucket's end, and reads one chunk.
 pub const CHUNK_BYTES: usize = 64 * 1024;
 /// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;
@@ -183,8 +184,9 @@ impl Precondition {
 /// A change to a file's row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// Registers an upload. Do not retry this edit after an unknown outcome. The first attempt
-    /// could arrive late, and add the id again after it was dropped.
+    /// Registers an upload. Do not retry this edit after an unknown outcome. A delayed first
+    /// attempt could take effect after the upload was dropped, and so add the dropped id to the row
+    /// again.
     Begin(UploadExtent, Precondition),
     /// A heartbeat that keeps a running upload from expiring.
     Renew(UploadId),

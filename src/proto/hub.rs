@@ -4,9 +4,9 @@
 //! - the software versions that the hub offers;
 //! - the versions that the site has rolled back.
 //!
-//! The hub is not trusted. This module limits how much data the hub's responses can store, and how
-//! many actions they can trigger. The site never executes a response as a command. The crate `hub`
-//! contacts the hub and applies these rules.
+//! The hub is not trusted. So this module limits how much of a response the site stores, and how
+//! many actions responses can trigger. The site never executes a response as a command. The crate
+//! `hub` contacts the hub and applies these rules.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -92,8 +92,8 @@ pub struct RequestRecord {
     pub status: RequestStatus,
 }
 
-/// A validated response from the hub. It can also hold the offers from the vendor's release list
-/// (the setting `update_url`).
+/// A validated response from the hub. The same type carries offers that were read from the vendor's
+/// release list (the URL in the setting `update_url`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HubResponse {
     /// Identifies the server that responded. It contains no credentials.
@@ -272,8 +272,9 @@ impl HubState {
         request: Option<BundleRequest>,
         at_ms: u64,
     ) -> Option<BundleRequest> {
-        // A withdrawn request reopens if the hub repeats it. The withdrawal may have come from an
-        // older response that was applied out of order. The request keeps its original reason.
+        // A withdrawn request reopens if the hub repeats it, because the withdrawal may have come
+        // from an older response that was applied out of order. A reopened request keeps its
+        // original `reason` text.
         let undecided_statuses = [RequestStatus::Open, RequestStatus::Withdrawn];
         for record in &mut self.requests {
             if !undecided_statuses.contains(&record.status) {
@@ -347,9 +348,9 @@ impl HubState {
     }
 }
 
-/// Whether two times are less than 24 hours apart, in either direction. This excludes entries
-/// written by a clock that was far ahead. They would otherwise count towards the daily limits for
-/// as long as they lie in the future.
+/// Whether two times are less than 24 hours apart, in either direction. A clock that was far ahead
+/// may have dated an entry in the future. Checking both directions keeps such an entry from
+/// counting towards the daily limits until its date has passed.
 fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
     at_ms.abs_diff(now_ms) < DAY_MS
 }

@@ -55,7 +55,7 @@ impl FormatLevel {
 }
 
 /// The stored form of a level. `release` is the first release that reads the level. A node that is
-/// too old to read the level shows this name, so that the operator knows which release to install.
+/// too old for the level shows `release` to the operator, as the release to install.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredLevel {
     pub level: FormatLevel,

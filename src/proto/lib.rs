@@ -1,6 +1,6 @@
-//! This crate holds the product's decision logic as pure (sans-I/O) state machines, called *cores*.
-//! They do no I/O, read no clock, generate no random numbers, take no lock, spawn nothing and are
-//! never async. Times, random values and messages are passed in as arguments.
+//! This crate holds Ringfort's decision logic as pure (sans-I/O) state machines. They do no I/O,
+//! read no clock, generate no random numbers, take no lock, spawn nothing and are never async.
+//! Times, random values and messages are passed in as arguments.
 //!
 //! Each protocol's state machine has a *driver* in another crate, such as `kv`, `cluster` or
 //! `features`. The driver runs this loop, of which [`kv::forward`] is a short example:

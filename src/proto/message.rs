@@ -150,8 +150,9 @@ pub enum Request {
         key: WireKey,
     },
     /// Requests the rows (keys with their objects) of many partitions, in key order. For this
-    /// request, [`RequestFrame::epoch`] holds the version of the sender's whole partition layout.
-    /// If a partition's epoch is higher, the sender's layout is outdated for that partition.
+    /// request, [`RequestFrame::epoch`] holds the version of the sender's whole layout (the
+    /// assignment of partitions to owners). A partition whose epoch exceeds that version has
+    /// changed owners without the sender's knowledge.
     Rows(Box<rows::RowsRequest>),
     /// Requests the Merkle roots of these partitions. A root covers only the buckets that both
     /// nodes replicate. The number beside each partition is its epoch in the sender's view.
@@ -223,9 +224,8 @@ pub enum Request {
     /// keys may be in any partitions. The number beside each key is its partition's epoch in the
     /// sender's view.
     Contexts(Vec<(WireKey, u64)>),
-    /// Calls a method on a stateful object of the user's deployed app. This is an instance of an
-    /// app class, not a stored key-value object. The number is the app revision that the sender
-    /// knows.
+    /// Calls a method on an instance of a class in the user's deployed app. The number is the app
+    /// revision that the sender knows.
     CallObject(u64, Box<ObjectCall>),
     Queue(BucketId, QueueRequest),
     /// A step in taking a consistent snapshot of the cluster's data. The number is the snapshot's
@@ -472,9 +472,9 @@ pub enum Notice {
     Exiting { reason: String },
     /// A status message about the replication to a second cluster (site).
     Site(Box<SiteBroadcast>),
-    /// Warns the receiver that its incarnation (process run number) has gone backwards. The payload
-    /// is the higher incarnation that the receiver had in an earlier run. Releases before 0.6.0
-    /// cannot decode this variant.
+    /// Warns the receiver that its incarnation, a number that must rise with each restart, has gone
+    /// backwards. The payload is the higher incarnation that the receiver had in an earlier run.
+    /// Releases before 0.6.0 cannot decode this variant.
     EarlierIncarnation(u64),
 }
 

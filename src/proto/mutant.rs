@@ -90,9 +90,9 @@ pub enum Mutant {
     /// A proposal that changes nothing is answered after its prepare round, without an accept
     /// round.
     AnswerWithoutAcceptRound,
-    /// An owner skips the check of the purge floor if it holds the key.
+    /// An owner skips the check of the purge floor if it already stores the key.
     PurgeFloorIgnoresHeldKeys,
-    /// The promise of a purged key is ignored.
+    /// After a strong key is purged, an owner ignores the ballot that it had promised for that key.
     PurgeForgetsPromise,
     /// A new owner, or an owner that has lost its disk, copies values without their Paxos promises.
     RefillWithoutPromise,
@@ -129,7 +129,7 @@ pub enum Mutant {
     /// A write to a map record is forwarded to a second owner although the first may have applied
     /// it.
     ForwardTwice,
-    /// A strongly consistent counter field ignores its lower bound, `least`.
+    /// An update of a strongly consistent counter field ignores the requested lower bound.
     IgnoreABound,
     /// A node uses the same actor id (writer id) for a removed bucket and for a new bucket of the
     /// same name.
@@ -159,9 +159,9 @@ pub enum Mutant {
     /// An object with undelivered puts refuses every call, even a call that would unblock their
     /// delivery.
     BacklogRefusesEveryCall,
-    /// A repeated call runs again despite its idempotency key (`once`).
+    /// A repeated call of an object runs again despite its idempotency key.
     IgnoreIdempotencyKey,
-    /// A call that writes nothing is answered from the local replica alone.
+    /// A read-only call of an object is answered from the local replica alone.
     TrustTheLocalRow,
     /// A node leases a queued job to a worker based on its local replica, without a Paxos proposal.
     DequeueFromLocalReplica,

@@ -30,8 +30,7 @@ pub const TTL_MS_DEFAULT: u64 = 90_000;
 /// The most ids in one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
 /// The most ids that one device may renew, per bucket and node. Devices that share an access token
-/// may together exceed this limit, as long as the bucket has fewer than
-/// [`IDS_FOR_SHARED_TOKENS_MAX`] ids.
+/// count as one device, but are limited only once the bucket has [`IDS_FOR_SHARED_TOKENS_MAX`] ids.
 pub const IDS_PER_DEVICE_MAX: u32 = 1000;
 pub const IDS_FOR_SHARED_TOKENS_MAX: usize = IDS_MAX / 8 * 7;
 /// The most buckets with presence enabled. Each uses one watch (change subscription) on every node.
@@ -40,8 +39,8 @@ pub const BUCKETS_MAX: usize = 16;
 /// bucket) cannot enable it for more.
 pub const BUCKETS_FOR_UNSCOPED_TOKENS_MAX: usize = BUCKETS_MAX / 8 * 7;
 
-/// Nodes poll each other. This is the longest interval between a live node's responses. So a node
-/// may have accepted renewals for this long after its last response.
+/// The longest interval between a live node's responses to the other nodes' polls. A node that has
+/// become unreachable may have accepted renewals for this long after its last response.
 const RESPONSE_INTERVAL_MS: u64 = 1000;
 const ROWS_BUCKET_PREFIX: &str = "~presence-";
 const FORMAT_VERSION: u8 = 1;

@@ -1,10 +1,10 @@
-//! A register is a set of named locks, each with saved state. A lock is called an *id*. One client
-//! program at a time may hold an id and save its state.
+//! A register is a set of locks, each identified by an id. One client program at a time may hold a
+//! lock, and only that holder may save state under it.
 //!
-//! An id is a strong (linearizable) key whose value is a [`RegisterRow`], and every change is a
+//! A lock is a strong (linearizable) key whose value is a [`RegisterRow`], and every change is a
 //! compare-and-set. Each new holder gets a higher fencing token, or *fence*. Only the holder of the
 //! latest token can save, whatever the clocks show. Clocks and heartbeats only decide when another
-//! program may take over the id (see `tasks::lives`).
+//! program may take over the lock (see `tasks::lives`).
 //!
 //! Rows are never removed, so their fencing tokens only rise. However, a restore or data loss may
 //! roll rows back. The register's *floor* is then raised: tokens at or below the floor are invalid,
@@ -27,7 +27,8 @@ use ringfort_base::time;
 /// How long a [`RefusedState`] stays available for recovery.
 pub const REFUSED_STATE_TTL_MS: u64 = 30 * 86_400_000;
 
-/// The most [`RefusedState`]s retained per id. Beyond this limit, a new state replaces the oldest.
+/// The most [`RefusedState`]s retained per lock. Beyond this limit, a new state replaces the
+/// oldest.
 pub const REFUSED_STATES_MAX: usize = 16;
 
 /// The name of the internal bucket that stores a register's [`RefusedState`]s.
@@ -39,9 +40,9 @@ pub fn refused_states_bucket(register_id: BucketId) -> String {
 /// backup.
 ///
 /// More tokens may have been issued after the backup, including by an earlier restore of the same
-/// backup. To exceed those tokens, the floor is at least the current Unix time in microseconds,
-/// which grows faster than tokens are issued. Tokens stay below 2^53, so JavaScript represents them
-/// exactly.
+/// backup. The floor must exceed those tokens, so it is at least the current Unix time in
+/// microseconds. That number grows faster than tokens are issued. Tokens stay below 2^53, so
+/// JavaScript represents them exactly.
 pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
     saved_floor.max(wall_ms.saturating_mul(1000))
 }
@@ -54,7 +55,7 @@ pub struct FenceFloors {
     pub by_register: BTreeMap<BucketId, u64>,
 }
 
-/// The state that a program has saved under an id.
+/// The state that a program has saved under a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavedState {
     /// The content type, combined with the body's content encoding: see [`coding`].
@@ -62,7 +63,7 @@ pub struct SavedState {
     pub body: Blob,
 }
 
-/// The stored value of an id. It is JSON, so listings, watches and exports need no special
+/// The stored value of a lock. It is JSON, so listings, watches and exports need no special
 /// handling.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct RegisterRow {
@@ -71,7 +72,7 @@ pub struct RegisterRow {
     /// The id of the holder's program session, which may have ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     holder: Option<String>,
-    /// When the holder took the id, in RFC 3339.
+    /// When the holder acquired the lock, in RFC 3339.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "since")]
     pub held_since: Option<String>,
@@ -99,8 +100,8 @@ fn null_as_state<'de, D: Deserializer<'de>>(
 }
 
 impl RegisterRow {
-    /// The id's current holder. `None` if the id was released, or if the holder's fencing token is
-    /// at or below `floor`.
+    /// The lock's current holder. `None` if the lock was released, or if the holder's fencing token
+    /// is at or below `floor`.
     pub fn holder(&self, floor: u64) -> Option<&str> {
         if self.fence > floor {
             self.holder.as_deref()
@@ -179,7 +180,7 @@ impl RegisterRow {
 /// it manually.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RefusedState {
-    /// The id to which the state belongs, in base64.
+    /// The id of the lock to which the state belongs, in base64.
     pub id_b64: String,
     /// Who sent the state.
     #[serde(rename = "by")]

@@ -1,7 +1,7 @@
 //! A watch notifies clients of the keys that change in a bucket.
 //!
 //! 1. Each owner (replica) has a [`feed`], which queues the keys whose changes are durable on that
-//!    owner. The feed exists only while some node polls it.
+//!    owner. The feed exists only while at least one node polls it.
 //! 2. A node with watching clients polls the feeds of all owners. That node's [`tracker`] reads
 //!    each reported key from a quorum that includes the reporting owner. The read also ensures that
 //!    a quorum holds the value. A client that reads after the event therefore gets that value or a

@@ -23,9 +23,9 @@ use ringfort_base::limits::{
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
 
-/// The limit on concurrent event streams, which is enough for a few programs per operator. The live
-/// streams that update the console's pages have a separate pool, so neither kind of stream starves
-/// the other.
+/// The limit on concurrent event streams. It is enough for each operator to run a few programs that
+/// follow events. Live streams, which update the console's pages, have a separate pool, so that
+/// neither kind of stream starves the other.
 pub const EVENT_STREAMS_MAX: usize = 64;
 /// The limit on concurrent log searches. Each reads the disk and briefly uses a CPU core.
 const LOG_SEARCHES_MAX: usize = 4;
@@ -44,9 +44,10 @@ const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The limit on concurrent key listings. Each scans all partitions and occupies a thread. Further
 /// listings wait.
 const KEY_LISTINGS_MAX: usize = 32;
-/// The limit on concurrent row requests, with which other nodes fetch keys for their listings.
-/// These requests do not share the pool for local listings. Otherwise two nodes with full pools
-/// would deadlock: the listings of each would wait for rows from the other.
+/// The limit on concurrent row requests. With a row request, another node fetches this node's keys
+/// for a key listing. These requests have their own pool. If they shared the pool of key listings,
+/// two nodes with full pools would deadlock: the listings of each would wait for rows from the
+/// other.
 const PEER_ROW_REQUESTS_MAX: usize = 32;
 /// The limit on concurrent exports, imports and integrity checks. Long jobs must leave threads for
 /// short work.
@@ -118,8 +119,8 @@ impl Permits {
     /// Waits in the node-wide queue for a request permit.
     ///
     /// `pause_count` returns how often the process has been frozen, for example by a suspend. A
-    /// request that waited through such a pause is refused. Its client may have given up, and
-    /// written a newer value through another node.
+    /// request that waited through such a pause is refused. Its client may have given up and
+    /// written a newer value through another node, and the old request could overwrite that value.
     async fn wait_in_queue(&self, pause_count: impl Fn() -> u64) -> Result<Permit, NodeError> {
         let _queue_permit = try_acquire(&self.queued_requests, 1)?;
         let pause_count_before = pause_count();

@@ -15,7 +15,7 @@ pub enum Priority {
     /// Repairs a replica or frees disk space.
     Urgent,
     /// Checks data that should be intact. Routine work yields to urgent work: it waits while urgent
-    /// work has used more than half of its `BURST`.
+    /// work is more than `BURST / 2` ahead of the urgent budget.
     Routine,
 }
 

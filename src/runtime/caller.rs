@@ -109,10 +109,10 @@ impl Caller {
         }
     }
 
-    /// Returns a copy of this caller that uses optimistic concurrency control. If the copy submits
-    /// a command that replaces a definition (of a bucket, for example), that definition must be
-    /// unchanged since `state`. Otherwise the command is refused. Take the snapshot `state` before
-    /// reading anything that the commands depend on.
+    /// Returns a copy of this caller that uses optimistic concurrency control. The copy's commands
+    /// may replace a definition (of a bucket, for example) only if that definition is unchanged
+    /// since the snapshot `state`. Take the snapshot before reading anything that the commands
+    /// depend on.
     #[must_use]
     pub fn based_on(&self, state: Arc<State>) -> Self {
         Self {
@@ -228,7 +228,7 @@ impl Caller {
         };
 
         // The namespace is stored, so the discriminant of `via` must never change. The audit log's
-        // hash chain already requires that.
+        // hash chain depends on the same discriminants.
         [
             &[self.via as u8],
             self.name.as_bytes(),

@@ -88,9 +88,9 @@ impl WallClock {
         self.refresh().trusted_ms()
     }
 
-    /// Obtains a trusted time for a node that has just joined: the earliest trusted time of the
-    /// other members. Until then, this node refuses to purge values that were written before it
-    /// joined.
+    /// Obtains a trusted time for a node that has just joined, by adopting the earliest trusted
+    /// time that another member reports. Without a trusted time, this node refuses to purge values
+    /// that were written before it joined.
     pub async fn adopt_trusted_time(self: Arc<Self>, cluster: Arc<Cluster>) {
         while self.trusted_ms().is_none() {
             tick::next(TRUSTED_TIME_POLL_INTERVAL).await;

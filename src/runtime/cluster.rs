@@ -77,8 +77,8 @@ pub struct Cluster {
     /// nodes). It holds the adopted layout version, the partitions copied from other owners, and
     /// the progress of tombstone purging.
     pub ring_state: MarksFile,
-    /// Held while the ring state is written. Without this lock, each waiting writer would occupy a
-    /// thread.
+    /// Held while the ring state is written. Concurrent writers wait asynchronously on this lock,
+    /// so that they do not each occupy a blocking thread.
     ring_state_write_lock: tokio::sync::Mutex<()>,
     /// The last known durable positions in the journals (write-ahead logs) of this node and its
     /// peers.
@@ -160,10 +160,12 @@ impl Cluster {
         let _already_set = self.transport.set(transport);
     }
 
-    /// Whether this node may serve the partitions that it owns. The node must hold all data that it
-    /// has acknowledged. Also, its copy of the control state (the Raft-replicated metadata) must
-    /// have caught up with the partition layout that the node last adopted, and need no migration
-    /// from an older format.
+    /// Whether this node may serve the partitions that it owns. All of these must hold:
+    /// - The node has not left the cluster.
+    /// - It still has all data that it has acknowledged.
+    /// - Its copy of the control state (the Raft-replicated metadata) has caught up with the
+    ///   partition layout that the node last adopted.
+    /// - That copy needs no migration from an older format.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         if self.control.departure_reason.get().is_some() || !self.has_all_acknowledged_data() {
@@ -222,10 +224,12 @@ impl Cluster {
             .insert(node, time::mono() + UNRESPONSIVE_PERIOD);
     }
 
-    /// Encodes a request about a partition. `purge_floor` is the partition's counter of tombstone
-    /// purges, as of when the request's objects were read. A receiver with a higher floor refuses
-    /// the objects, because they could resurrect a deleted value (see `proto::cluster::purge`).
-    /// `time_left_ms` is the time left until the request's deadline.
+    /// Encodes a request about a partition. `time_left_ms` is the time left until the request's
+    /// deadline.
+    ///
+    /// `purge_floor` is the partition's purge floor (a number that rises with each tombstone purge)
+    /// from when the request's objects were read. A receiver with a higher floor refuses the
+    /// objects, because they could resurrect a deleted value (see `proto::cluster::purge`).
     pub fn encode_request(
         &self,
         view: &View,

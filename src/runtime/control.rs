@@ -162,10 +162,12 @@ impl Control {
         }
     }
 
-    /// Changes the control state with optimistic concurrency control. Runs `check` on the latest
-    /// state, and then runs `change` with a copy of `caller`. Commands that are submitted with that
-    /// copy are conditional on the checked state. If a command conflicts with a concurrent change
-    /// and `change` has changed nothing yet, both closures run again.
+    /// Changes the control state with optimistic concurrency control. First runs `check` on the
+    /// latest state. Then runs `change` with a copy of `caller`, whose commands are conditional on
+    /// the checked state (see `Caller::based_on`).
+    ///
+    /// If such a command conflicts with a concurrent change, both closures run again. But if an
+    /// earlier command of `change` has already taken effect, the conflict is returned as an error.
     pub async fn edit<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,
@@ -256,11 +258,12 @@ impl Control {
             .map(drop)
     }
 
-    /// Ensures that the cluster's format level (the version of its stored and transmitted formats)
-    /// is at least `level`, and raises it if necessary. Call this before a feature stores or sends
-    /// anything that the previous release cannot read. [`Self::submit`] calls it for commands.
-    /// Raising fails with a 409 if a machine is down or runs an older release, or if an upgrade can
-    /// still be rolled back.
+    /// Raises the cluster's format level to `level`, if it is lower. The format level is the
+    /// version of the cluster's stored and transmitted formats. Raising fails with a 409 if a
+    /// machine is down or runs an older release, or if an upgrade can still be rolled back.
+    ///
+    /// Call this before a feature stores or sends anything that the previous release cannot read.
+    /// [`Self::submit`] already calls it for commands.
     pub async fn ensure_format_level(
         &self,
         caller: &Caller,
@@ -292,8 +295,8 @@ impl Control {
         .map(drop)
     }
 
-    /// Fails if any member is not up. A node that is down may have missed that the last upgrade
-    /// became final. That node could still roll back to a release that cannot read the new format.
+    /// Fails if any member is not up. A node that is down may not know that the last upgrade has
+    /// become final. It could then still roll back to a release that cannot read the new format.
     fn check_all_members_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());

@@ -28,8 +28,8 @@ const DRILL_FILE_BYTES_MAX: u64 = 1024;
 /// The environment variable that names the drill file.
 pub const DRILL_FILE_VAR: &str = "RINGFORT_TEST_CUT_FILE";
 
-/// A log storm (the keyword `storm=`) reads the clock once per this many lines. So even the highest
-/// rate that tests use needs only 100 readings a second.
+/// The keyword `storm=` floods the log, and reads the clock once per this many lines to pace
+/// itself. Even the highest rate that tests use then needs only 100 readings a second.
 const STORM_BATCH_LINES: u32 = 1000;
 
 /// Starts to poll the drill file, if the environment names one. A missing file injects nothing. The
@@ -41,7 +41,8 @@ const STORM_BATCH_LINES: u32 = 1000;
 /// - `storm=1000` logs that many lines a second.
 /// - `clock=32400` moves the wall clock ahead by that many seconds.
 /// - `age=86400` moves the clock as if that many seconds had passed, without a jump (see `age`).
-/// - `no-box` stops copying logs to peers and sampling metrics (see `spare`).
+/// - `no-box` turns off the black box, which copies logs to peers and samples metrics (see
+///   `spare`).
 /// - `no-seats` stops changes to the set of Raft voters (see `spare`).
 /// - `abort` and similar words make the node fail (see `fail`).
 ///

@@ -1,10 +1,12 @@
-//! The client for the *hub*, which is the software vendor's server. This site (a customer's
-//! cluster) sends the hub periodic status summaries, called *check-ins*. The hub responds with
-//! offers of releases and apps. The client validates each response and limits its size. It requests
-//! only paths below `hub_url`, and follows no redirect. All requests block.
+//! The client for the *hub*, which is the software vendor's server. A *site* (a customer's cluster)
+//! periodically checks in at the hub, by sending a status summary. The hub responds with offers of
+//! releases and apps.
 //!
-//! No error quotes a response. Otherwise an admin could point `hub_url` at any server on the site's
-//! network, and read that server's response in the error.
+//! The client validates each response and limits its size. It requests only paths below the setting
+//! `hub_url`, and follows no redirect. All requests block.
+//!
+//! Error messages never quote a response. If they did, an admin could point `hub_url` at any server
+//! on the site's network, and read that server's response in the error.
 
 use std::fs::File;
 use std::io;
@@ -45,9 +47,10 @@ pub struct HubClient {
     pub token: Redacted<String>,
 }
 
-/// Why a request to the hub has failed. The field `ignored` names a cluster-wide proxy or CA
-/// setting that this machine did not use for the request, because the setting could expose the
-/// token in `hub_url`.
+/// Why a request to the hub has failed.
+///
+/// In several variants, `ignored` names a cluster-wide proxy or CA setting that the request did not
+/// use. A machine ignores such a setting if it could expose the token in `hub_url`.
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
     #[error("{}", describe_failure(&format!("{address}: {cause}"), *ignored))]

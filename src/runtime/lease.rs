@@ -1,6 +1,6 @@
-//! A scheduled task runs on one node at a time, under a lease. This module lets the thread that
-//! writes the task's data check that lease. The thread must check before each write, because the
-//! store would accept a write from an expired lease holder (it checks no fencing tokens).
+//! A scheduled task runs on one node at a time, under a lease. The store checks no fencing tokens,
+//! so it would accept a write even after the lease has expired. The thread that writes the task's
+//! data must therefore check the lease before each write. This module provides that check.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use ringfort_base::time::BootTime;
 /// The task runner's side of the lease. Dropping it ends the task's current run.
 pub struct LeaseRenewer(watch::Sender<BootTime>);
 
-/// The writer's side of the lease. It holds the lease's expiry time. The clock for that time keeps
-/// running while the machine is suspended.
+/// The writer's side of the lease. It holds the lease's expiry time as a `BootTime`, so the lease
+/// also runs out while the machine is suspended.
 #[derive(Clone)]
 pub struct LeaseWatch(watch::Receiver<BootTime>);
 

@@ -42,8 +42,8 @@ use ringfort_config::shared::{DEFAULT_BACKUP_DIR, short};
 use ringfort_proto::control::settings::{self, MAIL_PASSWORD};
 use ringfort_proto::kv::backup::Schedule;
 
-/// The maximum number of queued reload requests. They run one at a time, so more requests would
-/// only read the same files again.
+/// The maximum number of queued reload requests. The limit is low, because each further request
+/// would only read the same files again.
 const QUEUED_RELOADS_MAX: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -114,9 +114,10 @@ pub struct Settings {
     pub certificate: Option<CertificateView>,
     /// Why the last configuration was rejected.
     pub rejection_reason: Option<String>,
-    /// Set only on a *restored copy*, which is a cluster that was restored from another cluster's
-    /// backup. A copy must not contact the servers that the original cluster uses. This field holds
-    /// the settings that will apply once an admin promotes the copy to normal operation.
+    /// The settings that will apply once an admin promotes a *restored copy* to normal operation.
+    /// `None` on any other cluster. A restored copy is a cluster that was restored from another
+    /// cluster's backup. Until its promotion, it must not contact the servers that the original
+    /// cluster uses.
     pub after_promotion: Option<Arc<Settings>>,
 }
 
@@ -391,8 +392,8 @@ fn compute_settings(
             help: row.help.to_owned(),
         });
 
-    // A relative `backup_dir` from the cluster's settings is resolved against the data directory.
-    // If it comes from the machine's file, it is resolved against the working directory, for
+    // The base of a relative `backup_dir` depends on where the value is set. For the cluster's
+    // settings it is the data directory. For the machine's file it is the working directory, for
     // backward compatibility.
     let base_dir = if config.is_set_by_cluster("backup_dir") {
         data_dir

@@ -1,11 +1,15 @@
 //! Limits each caller to a share of a node's resource pools (see [`Pool`]), so that one device
 //! cannot starve the others.
 //!
-//! The size of a share depends on its owner. A device with an individual token gets a small share.
-//! A token with only `device:` scopes may be used by a million devices, so it gets most of each
-//! pool. A signed-in user of the app's web pages is limited much like a device, and so is a visitor
-//! (an anonymous caller of those pages). All visitors together get a quarter of each pool. Other
-//! programs and console users are not limited, because an admin has given them wider rights.
+//! The size of a share depends on its owner:
+//! - A device with an individual token gets a small share.
+//! - A token with only `device:` scopes gets most of each pool, because a million devices may use
+//!   that one token.
+//! - A signed-in user of the app's web pages gets about as much as a device.
+//! - So does a visitor (an anonymous caller of those pages). All visitors together get a quarter of
+//!   each pool.
+//! - Other programs and console users are not limited, because an admin has given them wider
+//!   rights.
 //!
 //! A share also has a write quota: the bytes that its owner may write per hour. The configuration
 //! calls this quota `volume`. A device's quota and request rate are set by its fleet (a group of
@@ -36,8 +40,9 @@ use ringfort_proto::access::fleet::{RateLimiter, WriteQuotaLimiter};
 const MIB: usize = 1024 * 1024;
 /// Bytes that a write takes on disk in addition to its key and value.
 pub const WRITE_OVERHEAD_BYTES: usize = 256;
-/// The maximum number of heavy writers whose shares are retained while idle. Any other share is
-/// dropped when idle, which resets its used write quota.
+/// The maximum number of heavy writers (see `HEAVY_WRITER_DIVISOR`) whose shares are kept while
+/// idle. Other idle shares are dropped, and the node then forgets how much of their write quota was
+/// used.
 const HEAVY_WRITERS_MAX: usize = 16_384;
 /// A caller is a heavy writer once it has used 1/N of its write quota, where N is this divisor.
 const HEAVY_WRITER_DIVISOR: u64 = 64;
@@ -133,8 +138,8 @@ impl ShareLimits {
         }
     }
 
-    /// A user gets more downloads and app calls than a device. Over HTTP/2, a browser requests all
-    /// images of a page at once, and retries none.
+    /// A user gets more downloads and app calls than a device. The reason is that an HTTP/2 browser
+    /// requests all images of a page at once, and does not retry a refused request.
     fn of_user(node_waits_max: usize) -> Self {
         let device = Self::of_device(node_waits_max);
         Self {
@@ -157,8 +162,8 @@ impl ShareLimits {
     fn of_all_visitors(connections_max: usize, node_waits_max: usize) -> Self {
         Self {
             requests: REQUESTS_MAX.min(connections_max.div_ceil(4)),
-            // Visitors need no combined limit here, so this value is unused. A visitor's request
-            // stops counting as running as soon as its app call is queued.
+            // This value is unused. Visitors need no combined limit on running requests, because a
+            // visitor's request counts as running only until its app call is queued.
             running_requests: 0,
             waits: node_waits_max.div_ceil(4),
             watches: 16,
@@ -185,7 +190,7 @@ impl ShareLimits {
             responses: seven_eighths(RESPONSE_BYTES_IN_FLIGHT_MAX),
             downloads: seven_eighths(downloads_max(connections_max)),
             uploads: seven_eighths(UPLOADS_MAX),
-            // The app accepts no calls with a device token.
+            // A token with only `device:` scopes cannot call the app.
             app_calls: 0,
         }
     }
@@ -473,9 +478,9 @@ impl Share {
         self.charge_quota(0)
     }
 
-    /// Fails if a file exceeds the remaining write quota. Without this check, the upload would use
-    /// up the quota and then fail. If the file will fit later, the error holds the time to wait.
-    /// This check charges nothing.
+    /// Fails if a file of `bytes` bytes exceeds the remaining write quota. If the file will fit
+    /// later, the error holds the time to wait. The check charges nothing. It prevents an upload
+    /// that would use up the quota and then fail.
     pub fn check_fits_quota(&self, bytes: u64) -> Result<(), NodeError> {
         let bytes_per_hour = self.limiters.lock().bytes_per_hour;
         let quota_limiter = self.limiters.lock().write_quota;

@@ -32,9 +32,9 @@ pub trait Subsystem: Send + Sync {
         Dependencies::default()
     }
 
-    /// The subsystem's current problems on this machine. Each finding raises an alarm. The alarm's
-    /// text is the machine's name followed by the finding's cause. This method is called every
-    /// second, so it must not block.
+    /// The subsystem's current problems on this machine. Each problem (a `Finding`) raises an
+    /// alarm, whose text is the machine's name followed by the finding's cause. This method is
+    /// called every second, so it must not block.
     fn local_findings(&self, _this_machine: Subject) -> Vec<Finding> {
         Vec::new()
     }

@@ -68,9 +68,9 @@ pub struct VendorServer {
     /// The CA certificates that verify the server, as PEM text or a file path. `None` uses the
     /// system's trust store.
     pub ca_certificates: Option<String>,
-    /// The name of a cluster-wide proxy or CA setting that is ignored for this server, if any. This
-    /// happens when `url` comes from the machine's local configuration and holds a secret. An admin
-    /// could otherwise use the setting to intercept that secret.
+    /// The name of a cluster-wide proxy or CA setting that is ignored for this server, if any. Such
+    /// a setting is ignored if `url` comes from the machine's local configuration and holds a
+    /// secret, because an admin could use the setting to intercept that secret.
     pub ignored_setting: Option<&'static str>,
 }
 
@@ -228,8 +228,8 @@ impl VendorServer {
             normalized_list.as_deref().unwrap_or(&list),
             final_url.split('?').next().unwrap_or_default(),
         );
-        // Discard the parser's error, because it quotes the response. An admin could otherwise use
-        // the error to read responses from any server on the local network.
+        // Discard the parser's error, because it quotes the response. An admin could point the URL
+        // at any server on the local network, and read that server's response in the error.
         releases.map_err(|_parse_error| TransferError::MalformedList { bytes: list.len() })
     }
 
@@ -260,9 +260,9 @@ impl VendorServer {
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
     /// appended. Blocks.
     pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), VendorError> {
-        // A URL with a query counts as presigned. S3 and Azure include the path in the signature,
-        // so changing the path would invalidate it. Append the name to a presigned URL only if its
-        // path ends with a slash, which denotes a directory.
+        // A URL with a query counts as presigned. If its path ends with a slash, it denotes a
+        // directory, so the name is appended. Any other presigned URL must stay unchanged, because
+        // S3 and Azure include the path in the signature.
         let (path, query) = self
             .url
             .split_at(self.url.find('?').unwrap_or(self.url.len()));

@@ -76,8 +76,9 @@ impl CrashReportDir {
         data_dir::write_atomically(&path, &bytes)
     }
 
-    /// Removes old crash reports of the user's app, so that they take at most half of a node's
-    /// report limit. Otherwise they could displace reports of Ringfort's own crashes.
+    /// Removes old crash reports of the app that the user has deployed, so that they take at most
+    /// half of `CRASHES_PER_NODE_MAX`. Otherwise they could displace reports of Ringfort's own
+    /// crashes.
     fn limit_app_reports(&self, node: NodeId) -> io::Result<()> {
         let is_app_report = |id: &CrashId| {
             id.node() == node

@@ -147,8 +147,8 @@ pub fn refuse_root_in_foreign_dir(dir: &Path) -> Result<(), DataDirError> {
     let release_paths =
         release_dirs.flat_map(|release_dir| [release_dir.join("ringfort"), release_dir]);
 
-    // `components` strips a trailing slash, with which `symlink_metadata` would follow a symbolic
-    // link.
+    // `components` strips any trailing slash from `dir`. Given a path with a trailing slash,
+    // `symlink_metadata` would follow a symbolic link.
     for path in [dir.components().collect::<PathBuf>()]
         .into_iter()
         .chain(standard_entries)
@@ -205,8 +205,8 @@ pub fn is_disk_full(kind: io::ErrorKind) -> bool {
     )
 }
 
-/// Ignores a full disk, for a write that is not essential at startup. A node must start and serve
-/// reads on a full disk.
+/// Treats a disk-full error as success. Use it for nonessential writes at startup, because a node
+/// must start and serve reads even on a full disk.
 pub fn ignore_disk_full(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if is_disk_full(error.kind()) => Ok(()),

@@ -3,10 +3,10 @@
 //! the loss. All other keys are served as usual.
 //!
 //! When a table of the index's LSM tree is damaged, only the key range of the lost data is known at
-//! first. Such gaps are *unverified*. The *scrub*, a background check of all stored data, narrows
-//! them later. It compares the stored keys with the partition's *summary*: Merkle trees and key
-//! counts of everything that was written. Only the buckets and Merkle leaves that differ remain in
-//! the gap.
+//! first. A gap for such a range is *unverified*. The *scrub*, a background check of all stored
+//! data, narrows the gap later. The scrub compares the stored keys with the partition's *summary*:
+//! Merkle trees and key counts of everything that was written. Only the buckets and Merkle leaves
+//! that differ remain in the gap.
 //!
 //! ```text
 //! index/unreadable.json = {"ranges": [[from, to], …], "gaps": the checksummed list of gaps}
@@ -98,9 +98,10 @@ impl Gap {
         })
     }
 
-    /// Returns the narrowest bounds `[after, until]` for a key listing that covers the gap. `after`
-    /// is exclusive, so the listing may omit the gap's first key. A bound is `None` if the gap's
-    /// bound is not a valid key.
+    /// Converts the gap's key range to the bounds `[after, until]` of a key listing. `after` is
+    /// exclusive and `until` is inclusive. If the range starts at a valid key, that key becomes
+    /// `after`, so the listing omits it. A bound is `None` if it cannot be expressed as a valid
+    /// key.
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
         let Range { start, end } = &self.key_range;
@@ -312,13 +313,13 @@ impl Gaps {
         self.update(|gaps| gaps.retain(|gap| gap.extent != GapExtent::Unverified))
     }
 
-    /// Removes the gaps in `gaps_to_close`. Each gap is paired with a list of buckets, in which its
-    /// parts stay open.
+    /// Removes the given gaps. Each gap is paired with a list of buckets that are exempt: the parts
+    /// of the gap in those buckets remain as gaps.
     pub(crate) fn close(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
         self.update(|gaps| {
             for (gap, open_buckets) in gaps_to_close {
-                // Replace the gap in place. If the gap is unchanged, the list then stays equal, and
-                // the file is not rewritten.
+                // Insert the remaining parts at the gap's old position. If the whole gap remains,
+                // the list is then unchanged, and `update` does not rewrite the file.
                 if let Some(position) = gaps.iter().position(|other| other == gap) {
                     gaps.splice(
                         position..=position,

@@ -1,7 +1,7 @@
 //! The files for hinted handoff. A *hint* records that another node has missed a write. It holds
-//! only the key, not the value. The hints for each such node are split into numbered segments, one
-//! per file. The files are never synced, because anti-entropy repairs the key even if its hint is
-//! lost.
+//! only the key, not the value. The hints for each node are split into segments. Each segment is a
+//! file, named after the node's id and the segment's number. The files are never synced, because
+//! anti-entropy repairs a key even if its hint is lost.
 //!
 //! ```text
 //! NODE-SEGMENT = (length u16 little-endian · index key)…
@@ -65,8 +65,8 @@ impl HintFiles {
             bytes.extend(key.as_bytes());
         }
 
-        // Do not create the parent directories. If they are missing, the node's data directory was
-        // removed.
+        // Create only the hints directory. A missing parent means that the node's data directory
+        // was removed, and it must not be recreated here.
         if !self.dir.try_exists()? {
             fs::create_dir(&self.dir)?;
         }

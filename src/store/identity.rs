@@ -4,9 +4,13 @@
 //! The files in `identity/` have mode 0600: `node.json` (the ids), `ca.pem` and `ca.key` (the
 //! authority), `node.pem` and `node.key` (the certificate for other nodes, see [`peer`]),
 //! `server.pem` (the certificate for clients, see [`server`]) and `operators` (emergency logins for
-//! when the node cannot start, see [`operators`]). The flag `born` in `node.json` records that the
-//! first start finished. While the flag is false, startup creates any missing journal (write-ahead
-//! log). Once it is true, a missing journal means data loss, and the node refuses to start.
+//! when the node cannot start, see [`operators`]). The module `replacement` adds files while the
+//! authority is being replaced, and the module `removed` adds one when the node is removed from the
+//! cluster.
+//!
+//! `node.json` also records whether the first start has finished (`Identity::is_initialized`,
+//! stored as `born`). Until then, startup creates any missing journal (write-ahead log). Afterwards
+//! a missing journal means data loss, and the node refuses to start.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -85,9 +89,9 @@ struct NodeFile {
 #[serde(untagged)]
 enum Version {
     Number(u8),
-    /// Replaces the version number once the file has a `format`. A release that predates format
-    /// levels fails to parse this text as a number. It then prints the text in its error, and so
-    /// shows the operator what to do.
+    /// An upgrade instruction, stored in place of the version number once the file has a `format`.
+    /// A release that predates format levels expects a number here, and fails to parse the file.
+    /// Its error message quotes the text, so the operator sees the instruction.
     Notice(String),
 }
 
@@ -361,10 +365,13 @@ fn create_certificates(identity: &Identity) -> Result<[(&'static str, String); 4
     ])
 }
 
-/// Returns the parameters of the authority's certificate. The certificate never expires, whatever
-/// the clock showed at its creation, so clients trust it until they remove it. `parse_issuer`
-/// rebuilds the authority from these parameters. They must therefore never change for a given
-/// `name`, or newly issued certificates would not match the authority.
+/// Returns the parameters of the authority's certificate. They keep rcgen's fixed default validity
+/// period, so the certificate does not depend on the local clock and in practice never expires.
+/// Clients trust the certificate until they remove it.
+///
+/// The parameters for a given `name` must never change. `parse_issuer` calls this function to
+/// rebuild an existing authority, so after a change, new certificates would not match that
+/// authority.
 fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.distinguished_name.push(DnType::CommonName, name);
@@ -380,9 +387,9 @@ fn load_authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError>
     )
 }
 
-/// Always generates a P-256 key, whatever rcgen's default is. Peer key pinning supports only this
-/// curve, and so does the detection of secrets in support bundles. Small devices also verify P-256
-/// signatures fastest.
+/// Always generates a P-256 key, whatever rcgen's default is. Two features support only this curve:
+/// the pinning of peers' keys, and the detection of secrets in support bundles. Small devices also
+/// verify P-256 signatures fastest.
 fn generate_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }

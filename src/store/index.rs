@@ -1,8 +1,10 @@
 //! The storage index is a sorted map from keys to objects. An object holds a key's encoded values
-//! and a checksum. Each change is first made durable in the journal (the write-ahead log). Writers
-//! therefore do not wait for the index to reach the disk; only a checkpoint of the journal does.
-//! [`fjall`] is the LSM tree. [`chunks`] stores the chunks of uploaded files outside that tree.
-//! [`memory`] replaces both in tests.
+//! and a checksum. Each change is first made durable in the journal (the write-ahead log), so
+//! writers need not wait for the index to reach the disk. Only a checkpoint, which discards old
+//! journal records, must wait for that.
+//!
+//! The module [`fjall`] implements the index as an LSM tree. [`chunks`] stores the chunks of
+//! uploaded files outside that tree. [`memory`] replaces both in tests.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -141,8 +143,9 @@ pub trait Index: Send + Sync + 'static {
     fn add_garbage(&self, bytes: u64);
     /// The garbage that was added since the index last reclaimed space.
     fn garbage_bytes(&self) -> u64;
-    /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, the index
-    /// measures the garbage in all tables at startup if any table contains a tombstone.
+    /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, the amount
+    /// is unknown at startup. If any table contains a tombstone, the index then scans all tables to
+    /// measure their garbage.
     fn restore_garbage(&self, bytes: u64);
     /// Tells the index whether disk space is short. If it is, the index reclaims even small amounts
     /// of garbage.

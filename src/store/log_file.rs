@@ -1,7 +1,8 @@
 //! A searchable log of text lines, stored in segment files of limited size. For each block of
-//! lines, an index records the time range, the severity levels and the search bits (see
-//! [`LineProperties`]). One [`Writer`] appends. A [`Reader`] works from any process, with or
-//! without a writer. The caller defines what lines mean, and supplies each line's properties.
+//! lines, an index records the time range, the severity levels and a bit mask that searches can
+//! filter by (see [`LineProperties`]). One [`Writer`] appends. A [`Reader`] works from any process,
+//! with or without a writer. The caller defines what lines mean, and supplies each line's
+//! properties.
 //!
 //! A line's position is the total size of all lines ever written before it. A segment's start
 //! position is that of its first line. Segment files are named by start position, so positions stay

@@ -3,11 +3,10 @@
 //! to each other how far their journals are durable, and a starting node compares its journals with
 //! what its peers recorded.
 //!
-//! The file holds each local journal's id, and the journal's position at startup until the check
-//! has passed. It records any loss that still needs a refill (copying the lost data back from
-//! peers). It also holds the positions that peers reported for their own journals. The peers'
-//! positions change with every write, so they are saved lazily. The file is replaced atomically and
-//! durably.
+//! The file holds each local journal's id. Until the check has passed, it also holds each journal's
+//! position at startup. It records any loss that still needs a *refill*: copying the lost data back
+//! from peers. Finally, it holds the positions that peers reported for their own journals. Those
+//! change with every write, so they are saved lazily. The file is replaced atomically and durably.
 //!
 //! If the file is missing or damaged, the journals get new ids. Peers still have the old ids, so
 //! the next check detects the mismatch.
@@ -38,10 +37,10 @@ const CHECKSUM_TAG: &[u8] = b"memory";
 pub struct JournalState {
     /// A random id. It is replaced once lost data has been refilled.
     pub journal_id: u64,
-    /// The number of the last durable commit group (batch of records) at startup. It is retained
-    /// until the durability check passes. If the node restarts before then, the check still uses
-    /// this number. Groups written after a loss could otherwise make the journal look as long as
-    /// the peers remember it.
+    /// The number of the last durable commit group (batch of records) at startup, which the
+    /// durability check compares with the peers' records. It is kept across restarts until the
+    /// check passes. A newer number could hide a loss, because groups written after the loss make
+    /// the journal long again.
     pub unconfirmed_group: Option<u64>,
 }
 
@@ -50,8 +49,9 @@ pub struct JournalState {
 pub struct Loss {
     /// A description for operators.
     pub description: String,
-    /// Whether the refill has begun. A refill starts by clearing the node's list of merged
-    /// partitions (see [`crate::marks`]). Any partition on that list afterwards has been refilled.
+    /// Whether the refill has begun. The node keeps a list of the partitions whose data it has
+    /// merged from other replicas (see [`crate::marks`]). A refill starts by clearing that list, so
+    /// any partition that is listed afterwards has been refilled.
     pub has_refill_begun: bool,
 }
 

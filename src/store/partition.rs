@@ -8,13 +8,14 @@
 //! is based on. [`Store::update`] holds the partition's lock while it reads the old value, computes
 //! the new one and queues it.
 //!
-//! Each write has a unique id, its *dot*. A dot consists of a counter and an *actor* (this node's
-//! random writer id).
+//! Each write has a unique id, its *dot*. A dot consists of a counter and an *actor*, which is this
+//! node's writer id. The actor includes a random *incarnation*, so a node can switch to a new
+//! actor.
 //!
 //! A *purge* permanently removes tombstones, and raises a per-partition counter, the *purge floor*.
-//! A peer attaches its floor to the data that it sends. Data with a lower floor than ours is
-//! refused. It may have been deleted since the peer read it, and the tombstone that would override
-//! it may be gone.
+//! A peer attaches its floor to the data that it sends. This node refuses data whose floor is below
+//! the local floor. Such data may have been deleted after the peer read it, and its tombstone may
+//! already be purged. Storing the data would then undo the deletion.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -238,10 +239,12 @@ struct OverlayEntry {
     sequence: Sequence,
     /// The encoded object with its checksum, or `None` for a removal.
     object: Option<RecordBytes>,
-    /// The version in the index that this entry will replace. It is `Unknown` if the key was not
-    /// read, or if the overlay already had an entry for the key. That earlier entry may never reach
-    /// the index: the journal may refuse it, or a newer version in the same index batch may
-    /// supersede it.
+    /// The version in the index that this entry will replace. It is `Unknown` if the writer did not
+    /// read the key.
+    ///
+    /// It is also `Unknown` if the overlay already had an earlier entry for the key, because that
+    /// entry may or may not reach the index. The journal may refuse the earlier entry, or a newer
+    /// version in the same index batch may supersede it.
     indexed_version: PreviousVersion,
     /// This version's cost against the overlay's size limit.
     charged_bytes: usize,
@@ -280,9 +283,10 @@ struct Shared<I> {
     change_feeds: feeds::Feeds,
     change_log_events: logs::ChangeLogEvents,
     field_indexes: Arc<fields::FieldIndexes>,
-    /// Set when the journal has refused a write that another node may already have received. The
-    /// actor (this node's writer id) must then stop writing. Its next version of the key would
-    /// claim to supersede the refused write, although this node does not have that write.
+    /// Whether this node's actor (writer id) must stop writing, because the journal has refused a
+    /// write. Another node may already have received that write. A version supersedes all earlier
+    /// versions by the same actor. So the actor's next version of the key would supersede the
+    /// refused write without including its changes.
     is_actor_blocked: AtomicBool,
     /// Whether the store's files were removed or renamed. A restart would then lose new writes.
     are_files_missing: AtomicBool,
@@ -344,10 +348,12 @@ impl<D: Disk, I: Index> Store<D, I> {
         *self.actor.read()
     }
 
-    /// Switches to a new actor (writer id), and waits until the id is durable. The node must call
-    /// this before it drops keys. The reason is that a new version supersedes all earlier versions
-    /// by the same actor, so the node must still have them. After an error, the old actor remains
-    /// in use.
+    /// Switches to a new actor (writer id), and waits until the id is durable. After an error, the
+    /// old actor remains in use.
+    ///
+    /// The node must call this before it drops keys. An actor may write to a key only if the node
+    /// still has the actor's earlier versions of that key, because the new version supersedes them
+    /// all.
     pub async fn renew_actor(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
@@ -448,9 +454,9 @@ impl<D: Disk, I: Index> Store<D, I> {
             Decision::AwaitDurable(output) => {
                 return Ok((self.barrier_unless_durable(&partition, key)?, output));
             }
-            // If the journal has refused a write, `old_object` may lack it, and the same actor must
-            // not write again. The flag is set before refused writes leave the overlay. So this
-            // check, under the partition's lock, cannot miss a refusal that affected `old_object`.
+            // A blocked actor must not write, because `old_object` may lack a write that the
+            // journal refused. This check cannot miss such a refusal: it runs under the partition's
+            // lock, and the actor is blocked before refused writes leave the overlay.
             Decision::Store(..) | Decision::LogAndStore(..)
                 if origin == Origin::Local && self.is_actor_blocked() =>
             {
@@ -625,8 +631,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.lock(partition).purge_floor.raise(floor)
     }
 
-    /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. For keys that
-    /// this node holds, the old floor still applies until the purge first removes a tombstone here.
+    /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. The new floor
+    /// applies at once to keys that this node does not hold. It applies to the other keys once the
+    /// purge has removed a tombstone from this partition on this node.
     pub fn agree_to_purge_floor(&self, partition: PartitionId, floor: u64) -> bool {
         self.shared.lock(partition).purge_floor.agree_to(floor)
     }

@@ -256,9 +256,9 @@ fn position_of_index(
     }
 }
 
-/// Records in the index's tables that they include all journal groups before `next_group`. This is
-/// needed before the saved summaries are removed. If the latest groups changed no key, only the
-/// summaries have the current position, and the tables have an earlier one.
+/// Advances the journal position that is stored in the index's tables to `next_group`. Call this
+/// before removing the saved summaries, because they may be the only record of the current
+/// position. The position in the tables lags behind if the latest journal groups changed no key.
 fn advance_position(
     index_dir: &Path,
     checkpoint_group: Option<u64>,

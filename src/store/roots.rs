@@ -60,7 +60,7 @@ impl WatchedDirs {
 }
 
 /// Files that the node itself replaces, so a changed inode is normal. A new node may not have
-/// created them yet.
+/// created them yet, so they count as lost only if they were seen before.
 const REPLACEABLE_FILES: [&str; 2] = [marks::FILE_NAME, CURRENT_FILE];
 
 /// A file that the next startup needs, but that was removed or replaced while the node runs.

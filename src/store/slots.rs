@@ -22,8 +22,8 @@ pub mod launcher;
 /// How many times a release on trial may be started. A second attempt is allowed because a power
 /// cut may end the first.
 const TRIAL_STARTS_MAX: u32 = 2;
-/// How long a new slot is retained even if no upgrade refers to it. The cluster may not know yet
-/// that the release was uploaded.
+/// How long a new slot is retained even if no upgrade refers to it. A release is uploaded to its
+/// slot before the cluster learns of it.
 const UNREFERENCED_SLOT_RETENTION: Duration = Duration::from_secs(600);
 
 /// The content of `slots/state.json`.

@@ -8,8 +8,8 @@ use std::path::Path;
 /// segments, compaction tables, log segments and crash reports.
 const INODE_RESERVE: u64 = 512;
 /// The storage index (an LSM tree) stops checkpointing below this many free inodes, because a
-/// checkpoint creates several files. The threshold is lower than `INODE_RESERVE`, so that
-/// checkpoints continue while writes are refused: a checkpoint also frees inodes, by releasing old
+/// checkpoint creates several files. The threshold is lower than `INODE_RESERVE`, so checkpoints
+/// continue after writes are refused. That helps, because a checkpoint frees the inodes of old
 /// journal segments.
 const CHECKPOINT_INODES_MIN: u64 = 32;
 

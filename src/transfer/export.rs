@@ -1,7 +1,7 @@
 //! Streams a bucket in key order as NDJSON or CSV, read from a quorum of replicas. The output is
-//! produced in chunks. Each chunk is encoded on a blocking thread, which is released before the
-//! client reads the chunk. If a row cannot be exported, the export aborts instead of skipping it. A
-//! CSV export reads the bucket twice, because its header lists the columns of all rows.
+//! produced in chunks. Each chunk is encoded on a blocking thread, but no thread is held while the
+//! client reads. If a row cannot be exported, the export aborts instead of skipping it. A CSV
+//! export reads the bucket twice, because its header lists the columns of all rows.
 
 use std::io;
 use std::sync::Arc;
@@ -36,8 +36,8 @@ mod columns;
 pub mod retries;
 pub mod table;
 
-/// The number of entries that an export reads ahead. It is large enough to keep seeks per partition
-/// rare, and small enough to use only a few MiB of memory.
+/// The number of entries that an export reads ahead. It is large enough that each partition rarely
+/// needs a new seek, and small enough to use only a few MiB of memory.
 const READ_AHEAD_ENTRIES: usize = 4 * PEER_ROWS_MAX;
 
 const CHUNK_BYTES: usize = 64 * 1024;

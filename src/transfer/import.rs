@@ -255,8 +255,8 @@ impl Imports {
         // access was revoked.
         self.control.recheck_access(caller)?;
         let mut scanned_file = self.scan_file(file?, options).await?;
-        // Free the key digests. Only a mirror needs them: a scheduled import that also deletes the
-        // keys that are missing from its file.
+        // Free the hashes of the file's keys. Only a mirror needs them. A mirror is a scheduled
+        // import that also deletes the bucket's keys that are missing from its file.
         drop(scanned_file.take_file_keys());
 
         // Check again that the bucket is writable. A mirror may have started to use the bucket
@@ -520,7 +520,7 @@ struct FileScan {
     /// Maps the digest of each repeated key to the row number and line number of its last
     /// occurrence. The line number alone is not enough, because one line may hold several rows.
     repeated_keys: HashMap<u64, (u64, u64)>,
-    /// The first line that repeats a key, and that key.
+    /// The line number and the key of the first row that repeats an earlier row's key.
     first_repeated_key: Option<(u64, String)>,
     /// The number of keys with leading or trailing spaces, and the line of the first such key.
     space_padded_keys: Option<(u64, u64)>,
@@ -769,8 +769,8 @@ pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
     file.rewind()?;
     let decompressed =
         compressed::ImportLimit::for_file_size(file.metadata()?.len()).gunzip_reader(file)?;
-    // Treat any error as invalid text, even an error unrelated to the encoding. The import later
-    // reads the file again, and reports that error in detail.
+    // Treat any error as invalid text, even an error unrelated to the encoding. No detail is lost:
+    // the import later reads the file again, and reports the same error.
     Ok(text::TextReader::open(decompressed, None)
         .and_then(|mut text| io::copy(&mut text, &mut io::sink()))
         .is_ok())

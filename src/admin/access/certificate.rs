@@ -1,7 +1,7 @@
 //! Chooses the TLS certificate that the node presents to clients. A certificate that the operator
-//! supplies (the customer's certificate) takes precedence. Otherwise the cluster's certificate
-//! authority (CA) issues the node's own certificate, for all of the node's names and addresses.
-//! That certificate is reissued before it expires, and when the names change.
+//! supplies ("customer certificate" in the code) takes precedence. Without one, the node uses the
+//! cluster's certificate authority (CA) to issue its own certificate, for all of its names and
+//! addresses. The node reissues its own certificate before it expires, and when the names change.
 //!
 //! A certificate is served only if it parses and matches its private key. It must also be within
 //! its validity period, unless a function's comment says otherwise.

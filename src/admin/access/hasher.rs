@@ -15,8 +15,8 @@ use ringfort_runtime::worker;
 /// milliseconds.
 const CONCURRENT_HASHES_MAX: usize = 2;
 /// The limit on queued hashes, about a second of work. Further requests get status 503. One IP
-/// address cannot fill the queue, because its sign-in attempts are throttled before they reach this
-/// limit.
+/// address cannot fill the queue, because sign-in throttling allows an address fewer concurrent
+/// attempts than the queue holds.
 const QUEUED_HASHES_MAX: usize = 32;
 
 /// A dummy hash that matches no password. A sign-in with an unknown user name is verified against

@@ -1,6 +1,7 @@
-//! An operator is a user who has a password and the right to view the node's status. This module
-//! copies the operators to the file `identity/operators`, at startup and after each change. A node
-//! that cannot start serves only a rescue console, which uses that file to sign operators in.
+//! Copies the operators' credentials to the file `identity/operators`, at startup and after each
+//! change. An operator is a user who has a password and the right to view the node's status. The
+//! file is needed if the node cannot start. The node then serves only a rescue console, which
+//! checks sign-ins against the file.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,7 @@ use ringfort_store::identity::operators::{Operator, Operators};
 /// Retry interval after writing the file failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the files in `identity/` in the data directory in sync with the cluster's Raft-replicated
-/// state.
+/// Keeps the data directory's `identity/` files in sync with the cluster's Raft-replicated state.
 pub struct IdentityFiles {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,

@@ -1,8 +1,11 @@
 //! Signs users in with a password or a one-time link. The first user signs up with the claim code,
-//! a secret that the node logs while it has no users. [`ringfort_proto::access::throttle`] slows
-//! down guessing. Checking an unknown user name takes as long as checking a known one, so timing
-//! does not reveal which users exist. Throttling never locks a user out completely: the user can
-//! still sign in from another IP address, and always from the node's own machine.
+//! a secret that the node logs while it has no users. The module
+//! [`ringfort_proto::access::throttle`] slows down the guessing of passwords and codes. Checking an
+//! unknown user name takes as long as checking a known one, so timing does not reveal which users
+//! exist.
+//!
+//! Throttling never locks a user out completely. The user can still sign in from another IP
+//! address, and can always sign in from the node's own machine.
 
 use std::net::IpAddr;
 

@@ -233,10 +233,10 @@ impl TrustService {
 
     /// Performs this node's part of the current replacement step.
     ///
-    /// `verified_step` identifies the last step that this process has checked against the files in
-    /// `identity/`. It holds the new CA's SHA-256 and the step. It is not persisted, so the files
-    /// are checked again after each restart. They may have been restored from a snapshot in the
-    /// meantime.
+    /// `verified_step` holds the new CA's SHA-256 and the last step that this process has checked
+    /// against the files in `identity/`. It is not persisted, so each restart checks the files
+    /// again. That is needed because the files may have been restored from a snapshot while the
+    /// node was down.
     async fn perform_current_step(
         &self,
         verified_step: &mut Option<([u8; 32], TrustStep)>,
@@ -329,9 +329,10 @@ impl TrustService {
         pem_and_key.ok_or_else(|| NodeError::Unprocessable(missing_key_message.to_owned()))
     }
 
-    /// Responds to a member with the new CA's certificate and private key. Refuses a node that was
-    /// removed before the replacement started. This holds even if the local control state is stale:
-    /// a state that contains the replacement also contains every earlier removal.
+    /// Responds to a member with the new CA's certificate and private key. A node that was removed
+    /// before the replacement started is always refused, even if the local control state is stale.
+    /// The state either lacks the replacement, and then every request is refused, or it contains
+    /// the replacement and therefore also every earlier removal.
     pub async fn handle_new_authority_request(
         &self,
         requester: NodeId,

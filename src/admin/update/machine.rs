@@ -71,10 +71,11 @@ const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum length of the error message from a failed preflight check.
 const REASON_BYTES_MAX: usize = 500;
 
-/// Returns a lower bound on the time since an upgrade started. An overestimate, such as after a
-/// clock jump, would close the rollback window early, and that cannot be undone. If `started_at_ms`
-/// came from a wrong clock, returns this process's `uptime`. The upgrade is at least that old,
-/// because it restarted the process.
+/// Returns a lower bound on the time since an upgrade started. The age must not be overestimated,
+/// for example after a clock jump, because that would irreversibly close the rollback window early.
+///
+/// If `started_at_ms` is implausible (too early, or in the future), returns this process's
+/// `uptime`. The upgrade is at least that old, because it restarted the process.
 fn upgrade_age(
     started_at_ms: u64,
     trusted_time: ExpiryTime,
@@ -244,9 +245,10 @@ impl UpgradeService {
             RolloutAction::Fetch => {}
             RolloutAction::Report(MachineProgress::Ready) => {
                 self.update_slots(|slots| slots.last_failure = None).await?;
-                // A new upgrade ends the rollback window of the previous one, so the running
-                // release may now install its own launcher. Do that before the preflight check,
-                // because the new release may refuse an older launcher.
+                // A new upgrade ends the rollback window of the previous upgrade. The running
+                // release is then settled (it cannot be rolled back), and may replace the launcher
+                // with its own. Replace the launcher before the preflight check, because the new
+                // release may refuse an older launcher.
                 let launcher_version = if state.upgrade.has_settled(release::own()) {
                     self.program.take_over_launcher().await?
                 } else {
@@ -569,8 +571,8 @@ impl UpgradeService {
         let program = slots::program_path(self.disk.dir(), release);
         if release == launcher_version || !program.exists() {
             // The launcher's own release needs no check, because it has already run on this
-            // machine. A refused upload may have left a slot with the same version, but that slot
-            // is never run: the release always starts from the launcher's executable.
+            // machine. That release always starts from the launcher's executable. So ignore any
+            // slot with the same version, which a refused upload may have left behind.
             return Ok(());
         }
 

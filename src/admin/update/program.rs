@@ -4,9 +4,10 @@
 //!   a subdirectory of the data directory.
 //! - The installed program is the executable that the system service and the command line run.
 //!
-//! This code runs in the launcher's child, the worker process, which cannot replace either of them
-//! itself. The worker only records that the release has settled. The old launcher then replaces
-//! itself with this release's launcher; this is a "takeover" (`daemon::launch::takeover`).
+//! This code runs in the worker process, which is the launcher's child. The worker cannot replace
+//! the launcher or the installed program, so it only records that the release has settled. The old
+//! launcher sees that record, and replaces itself with this release's launcher. That step is called
+//! a takeover (`daemon::launch::takeover`).
 //!
 //! Under systemd, the worker also triggers the installer unit, which installs the signed release
 //! file as root (`cli::install::replace`). If the launcher or the program stays outdated, an alarm
@@ -322,7 +323,8 @@ fn link_signed_file(data_dir: &Path) -> io::Result<()> {
 
 /// Runs `program version --json`, and returns the release of that executable. The installed program
 /// normally delegates commands to a newer executable in a slot, which would report its own release.
-/// Here the program inherits the worker's environment variables, and they turn that delegation off.
+/// That does not happen here: the program inherits the worker's environment variables, which turn
+/// the delegation off.
 async fn query_release(program: &Path) -> Result<String, NodeError> {
     #[derive(Deserialize)]
     struct VersionOutput {

@@ -26,8 +26,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const WILDCARD_PATH: &str = "/app/{*path}";
-/// The app's root is routed both as `/app/` (`APP_PREFIX`) and as `/app`. A JavaScript router with
-/// the base path `/app` serves its root page without the trailing slash.
+/// The app's root is routed both as `/app/` (`APP_PREFIX`) and as `/app`. Both are needed, because
+/// a JavaScript router with the base path `/app` serves its root page without the trailing slash.
 const ROOT_WITHOUT_SLASH: &str = "/app";
 
 pub(crate) fn routes() -> Routes {
@@ -99,8 +99,8 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let body = content_coding::decode(&mut parts.headers, encoded_body.bytes, body_bytes_max)
         .map_err(|error| coding_error_to_problem(&error, body_bytes_max))?;
 
-    // A separate port, the web port, serves the app's pages to browsers. Only requests to that port
-    // have a `PageCsp` (a Content-Security-Policy). For these requests, tell the app the configured
+    // Requests that have a `PageCsp` (a Content-Security-Policy) came through the web port, which
+    // serves the app's pages to browsers. For these requests, build the URL from the configured
     // public origin. If the node is behind a proxy, the app's redirects then point to the proxy and
     // not to the node.
     let page_csp = parts.extensions.remove::<PageCsp>();

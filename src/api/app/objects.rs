@@ -3,7 +3,8 @@
 //! app's own code calls an object through `ctx.call`. The object's id is not part of the URL path,
 //! because clients and proxies would normalize dots and slashes in the id.
 //!
-//! A "turn" is one run of an object's method or of its timer handler, `wake`.
+//! As in other actor systems, a turn is one run of an object's method or of its timer handler
+//! (`wake`).
 
 use std::sync::Arc;
 

@@ -76,8 +76,8 @@ pub(super) async fn read(
     }
 }
 
-/// Decodes a file's metadata row, and returns the file's current version if there is one. The row
-/// is stored in the key-value store under the file's key.
+/// Decodes a file's metadata record, and returns the file's current version if there is one.
+/// `metadata_row` is that record, as read from the key-value store under the file's key.
 fn current_version(metadata_row: Option<&ReadValue>) -> Result<Option<Version>, NodeError> {
     let sibling = metadata_row.and_then(|row| row.object.live_siblings(row.now_ms).next());
     Ok(files::decode_stored_row(sibling)?.current)
@@ -119,8 +119,8 @@ impl FileRequest {
             &self.caller.clone(),
             immediate_response,
             async move {
-                // Loop, because not every change of the metadata row is a new version: the row also
-                // changes when an upload begins or an old version expires.
+                // Loop, because not every change of the file's metadata is a new version. The
+                // metadata also changes when an upload begins or an old version expires.
                 let next_version = async {
                     loop {
                         metadata_row = waiter.wait_for_change(metadata_row.as_ref()).await?;
@@ -214,8 +214,9 @@ impl FileRequest {
             .files
             .download(self.file.clone(), version, byte_range);
         // Read the first chunk before sending the headers, so that a failure can still become an
-        // error response. If a download breaks off at an unreadable chunk, the client's attempt to
-        // resume starts at that chunk, and so receives the error.
+        // error response. This also helps when a later chunk is unreadable and the download breaks
+        // off. The client resumes at that chunk, which is then the first one, and so receives the
+        // error.
         download.fill_buffer().await?;
 
         // If a later chunk fails, the connection closes before `Content-Length` bytes are sent, so

@@ -205,11 +205,11 @@ async fn run_job_command(
     parameter::parse(&parts.uri, &[])?;
     let selection = body::read_json(&node, &parts.headers, body).await?;
 
-    // The app (the JavaScript code that runs inside the cluster) may send this request while it
-    // runs a job. If an earlier run of that job made the same idempotent enqueue request, this run
-    // normally gets the saved result, and nothing is enqueued. But cancelling a job frees its
-    // idempotency key, so that the job can be enqueued again. Record the cancellation, so that this
-    // run's later enqueue requests are really executed.
+    // The deployed JavaScript app may send this request while it runs a job. When that job is
+    // retried, its idempotent enqueue requests normally just return the job ids that an earlier
+    // attempt saved. That would be wrong after a cancellation: cancelling a job frees its
+    // idempotency key, so the same request must enqueue a new job. Record the cancellation, so that
+    // later enqueue requests of this attempt ignore the saved ids.
     if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
         && command == JobCommand::Cancel
     {

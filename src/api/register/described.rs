@@ -1,9 +1,9 @@
 //! Describes the `/v1/register` routes for the OpenAPI document. Most functions are named after the
 //! handler that they describe.
 //!
-//! A register is a bucket of ids, such as device ids. Each id works like a lock: it has at most one
-//! holder at a time. The holder saves the id's state with a fencing token ("fence"). A state sent
-//! with a stale token is stored separately, as a "refused state".
+//! A register is a bucket of locks, each identified by an id, such as a device id. A lock's holder
+//! can save a state under that id, and must send its fencing token (`fence`) to do so. A save with
+//! a stale token is refused, and the refused state is stored separately.
 
 use serde_json::json;
 

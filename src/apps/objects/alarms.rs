@@ -78,8 +78,8 @@ impl Objects {
     /// Fires the timers of the objects that keep failing. A wrong clock may have scheduled their
     /// retry far in the future, where the regular scan for due timers does not find it.
     ///
-    /// Each node handles only the objects for which it is the first live replica. For these
-    /// objects, `remote_first_owner` returns `None`.
+    /// A node fires an object's timer only if it is the object's first live replica, which is the
+    /// case if `remote_first_owner` returns `None`.
     fn retry_failing_objects(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
         let keys = ids
             .iter()

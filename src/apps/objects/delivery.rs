@@ -28,9 +28,9 @@ use ringfort_runtime::join::join_all;
 /// The maximum number of attempts to write a put whose key is changed concurrently. After the last
 /// attempt, the put stays in the object's row for a later delivery.
 const PUT_ATTEMPTS_MAX: usize = 8;
-/// The delay between delivery attempts while a single bucket is being restored. For a restore of
-/// the whole cluster, the delay grows with the time since the restore began. That is not possible
-/// for a single bucket, because the start time of its restore is not recorded.
+/// The delay between delivery attempts while a single bucket is being restored. It is fixed,
+/// because the start time of such a restore is not recorded. During a restore of the whole cluster,
+/// the delay instead grows with the time since the restore began.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The value of a put is not valid Base64.
@@ -104,9 +104,9 @@ impl Objects {
     }
 
     /// Delivers the turn's puts, and returns the indexes of the delivered puts and the first error.
-    /// The puts for one key form a sequence, as do the puts for one job group (an ordered series of
-    /// jobs in a queue). Sequences are delivered concurrently. Each sequence is delivered in order,
-    /// and stops at its first failure.
+    /// The puts are split into sequences: one for each key, and one for each job group (an ordered
+    /// series of jobs in a queue). Different sequences are delivered concurrently. Each sequence is
+    /// delivered in order, and stops at its first failure.
     pub(super) async fn deliver_all(
         &self,
         object: &ResolvedObject,
@@ -147,8 +147,9 @@ impl Objects {
         } = put;
         let manifest = &object.package.manifest;
 
-        // A client with write access could forge puts in an object's row. So deliver only to
-        // buckets that some version of the app was allowed to write.
+        // A client with write access to an object's row could forge puts in it. So deliver only to
+        // buckets that the running version may write to, or that an earlier version could write to
+        // (`writable_buckets`).
         let is_allowed = if !manifest.buckets.contains_key(bucket) {
             self.control
                 .state()

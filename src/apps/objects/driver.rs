@@ -39,8 +39,8 @@ use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
 const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
 /// The size limit of a method's output ([`ObjectChange`]). The output goes into the object's row,
 /// which must fit into one stored value. The row also needs room for the last sixteen call results,
-/// which deduplicate retries. Ringfort's own JavaScript code, which wraps the method, enforces
-/// lower limits.
+/// which deduplicate retries. The limit is a backstop: Ringfort's JavaScript wrapper around the
+/// method enforces lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// If the nodes' clocks disagree by more than this, a method fails when it reads the time
 /// (`me.now`).
@@ -123,8 +123,8 @@ fn prepare_enqueued_jobs(
 
     // If the call comes from a job and uses that job's id as its idempotency key, derive the new
     // jobs' keys from that id. Each retry of the calling job then enqueues its jobs under the same
-    // keys. Any other call keeps the random keys. Its idempotency key may later be reused for a new
-    // call, whose jobs must not be dropped as duplicates.
+    // keys. All other calls keep the random keys, because their idempotency key may later be reused
+    // for a new call. With derived keys, that new call's jobs would be dropped as duplicates.
     if let Trigger::Call {
         method,
         once: Some(once_key),
@@ -266,10 +266,10 @@ impl Objects {
                         step = TurnStep::Read;
                         continue;
                     };
-                    // Drop the call if the caller may have timed out and sent later calls. This
-                    // call must not commit after them. The conditional write does not ensure that,
-                    // because those calls may have left the row unchanged. Dropping is safe,
-                    // because the method has had no effect yet.
+                    // After a pause of this process, the caller may have timed out and sent later
+                    // calls. Drop this call, so that it does not commit after them. The conditional
+                    // write would not prevent that if the later calls left the row unchanged.
+                    // Dropping is safe, because the method has had no effect yet.
                     if self.was_paused_since_arrival(call, received_at) {
                         return Err(unavailable_error("its machine was frozen"));
                     }
@@ -351,9 +351,9 @@ impl Objects {
             // Start speculatively from the local replica's row. If that row is stale, the
             // conditional write fails and the turn restarts.
             //
-            // Do not speculate if the change log is full. The write would be refused before its
-            // condition is checked. A stale row would then go unnoticed, and the call would fail
-            // even if it needs no write on the current row.
+            // Do not speculate if the change log is full, because the write would be refused before
+            // its condition is checked. A stale row would then go unnoticed. The call would fail,
+            // although it might have needed no write had it run on the current row.
             Some(local_row) if self.kv.check_key_log_not_full(&object.key).is_ok() => turn
                 .start_from_local_row(
                     row_and_etag(local_row.as_ref()),
@@ -515,10 +515,10 @@ impl Objects {
         Ok(change)
     }
 
-    /// Returns `outcome` unchanged, unless it is the failure of a speculative run on the local
-    /// replica's row. That row may be stale, so the current row is read and stored in
-    /// `prefetched_row` for the next step. If the local row was current, the failure counts. If it
-    /// was stale, the method must run again.
+    /// Checks whether a stale row caused a method's failure. This applies only to a speculative run
+    /// on the local replica's row; any other `outcome` is returned unchanged. Reads the current
+    /// row, and stores it in `prefetched_row` for the next step. If the local row was current, the
+    /// failure is confirmed. If it was stale, the method must run again.
     async fn confirm_failure(
         &self,
         object: &ResolvedObject,
@@ -648,9 +648,9 @@ impl Objects {
             WriteOptions::default(),
         )?;
 
-        // Check for a full change log only before the response is decided. After that point, the
-        // turn writes the row again to remove the delivered puts. If that write were refused, the
-        // puts would be delivered again and again.
+        // Refuse the write for a full change log only while the call's response is undecided. Once
+        // the response is decided, the turn writes the row only to record deliveries or a failure.
+        // If such a write were refused, the puts would be delivered again and again.
         if !turn.is_response_decided() {
             self.kv.check_key_log_not_full(&object.key)?;
         }

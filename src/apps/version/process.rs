@@ -41,8 +41,8 @@ use ringfort_engine::wire::{
 use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
-/// The maximum number of concurrent calls in one process. This is twice the number of calls that
-/// may wait for one stored object (an instance of one of the app's classes).
+/// The maximum number of concurrent calls in one process. It is twice the limit on the calls that
+/// may wait for a single stored object (an instance of one of the app's classes).
 const OPEN_CALLS_MAX: usize = 512;
 /// The maximum number of nested requests that one process may have in flight: the sum of the
 /// engine's limits for each kind of request.
@@ -56,11 +56,11 @@ const READ_CHUNK_BYTES: usize = 16 << 10;
 const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
 const TICK_INTERVAL: Duration = Duration::from_secs(2);
 /// A busy process is killed if it sends nothing for more than this many ticks. A healthy engine
-/// would have reported a call timeout by then. The limit counts ticks instead of elapsed time,
-/// because a pause of the whole machine then counts as only one tick, and is not blamed on the app.
+/// would have reported a call timeout by then. The limit counts ticks, not elapsed time. A pause of
+/// the whole machine then counts as only one tick, and is not blamed on the app.
 const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK_INTERVAL.as_secs() + 1;
-/// Like [`SILENT_TICKS_MAX`], for a process that runs jobs. On a busy machine, a job's wall time
-/// can far exceed its CPU time limit.
+/// Like [`SILENT_TICKS_MAX`], for a process that runs jobs. It is five times a job's CPU time
+/// limit, because on a busy machine a job's wall time can far exceed its CPU time.
 const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU_MAX.as_secs() / TICK_INTERVAL.as_secs();
 const DRAIN_TIMEOUT: Duration = CALL_TIMEOUT.saturating_add(TICK_INTERVAL);
 
@@ -116,7 +116,8 @@ struct OpenCall {
     call: Call,
     /// Whether the call has sent a nested request other than GET.
     may_have_written: bool,
-    /// The number of the call's writes that Ringfort has not refused.
+    /// The number of the call's writes that may have taken effect, because Ringfort has not refused
+    /// them.
     unrefused_write_count: u64,
     /// The number of the call's requests to external servers that have no response yet.
     pending_server_requests: u32,
@@ -394,8 +395,8 @@ impl Process {
             return call.refuse(CallError::RetryNeeded);
         }
 
-        // A process with an abandoned job will cancel that job and be replaced. So requeue the new
-        // job for the replacement process.
+        // If one of the open jobs is abandoned, this process will cancel it and then be replaced.
+        // So requeue the new job for the replacement process.
         if self.role.runs_jobs()
             && self.is_replaceable
             && self
@@ -407,8 +408,9 @@ impl Process {
             return self.version.requeue(call);
         }
 
-        // Set `has_shared_process` on the new job and on the latest open job, since either may
-        // delay the other. Older open jobs already have this flag.
+        // Jobs that share a process can delay each other, so set `has_shared_process` on the new
+        // job and on the latest open job. Each older open job got the flag when the next job
+        // arrived.
         if self.has_cancelled_job || !self.open_calls.is_empty() {
             let latest_open_call = self
                 .open_calls

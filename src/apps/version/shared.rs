@@ -24,8 +24,8 @@ pub type NestedRequestHandler =
     Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
 
 /// A request extension that marks a request as coming from the app. A remote client cannot forge
-/// it. The [`Caller`] identifies the device that called the app, so that the request counts against
-/// that device's quotas.
+/// it. The [`Caller`] has the app's identity. If a client such as a device called the app, it also
+/// carries that client's quota, which the request counts against.
 #[derive(Clone)]
 pub struct NestedCaller(pub Caller);
 

@@ -97,8 +97,9 @@ impl Workers {
         let job_json =
             serde_json::to_string(job).map_err(|error| AttemptError::Failed(error.to_string()))?;
         let new_attempt = || Arc::new(JobAttempt::new(Arc::clone(job_run)));
-        // Pass the start deadline to the app's process, which checks it again. Other jobs may keep
-        // that process busy beyond the deadline.
+        // Pass the start deadline to the app's process, which checks it again before it runs the
+        // job. The second check is needed because other jobs may keep that process busy beyond the
+        // deadline.
         let new_work = |attempt: &Arc<JobAttempt>, start_within_ms: u64| {
             let start_by = time::system_clock_ms().saturating_add(start_within_ms);
             let input =

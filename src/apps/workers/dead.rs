@@ -216,7 +216,8 @@ impl Workers {
         }
         outcome.map_err(|_already_logged| NodeError::Busy)?;
 
-        // Delete the job with the app as the caller, so that no audit entry is written.
+        // Delete the job in the app's name, because commands from the app are not written to the
+        // audit log.
         let app_caller = Caller {
             name: APP_PREFIX.into(),
             ..Caller::local()

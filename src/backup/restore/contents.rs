@@ -97,8 +97,8 @@ impl Contents {
     /// the backup.
     ///
     /// Tokens are based on microsecond timestamps, so this adds the time elapsed since the backup.
-    /// The current time alone would not be a safe token: each restore makes the tokens jump ahead
-    /// of the clock, so a saved token may already exceed it. A full restore also adds a margin for
+    /// Simply using the current time would be unsafe, because a saved token may already be ahead of
+    /// the clock: each restore makes the tokens jump forward. A full restore also adds a margin for
     /// the jumps that the original cluster may have made since the backup.
     pub(super) fn advance_fencing_tokens(&mut self, now_ms: u64, is_full_restore: bool) {
         let backup_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
@@ -110,10 +110,10 @@ impl Contents {
             .values_mut()
             .for_each(|task| task.fence = add_elapsed_time(task.fence));
 
-        // After a full restore, all registers share one lower bound (floor) for their tokens,
-        // derived from the highest saved floor. The reason is that a new register's tokens start
-        // above those of every removed register. If the original cluster has re-created a register
-        // since the backup, its tokens may thus exceed any saved floor.
+        // A floor is the lower bound for a register's tokens. A full restore gives every register
+        // the same floor, derived from the highest saved floor. A register's own saved floor could
+        // be too low, because the original cluster may have re-created that register since the
+        // backup. A new register's tokens start above those of every removed register.
         let highest_floor = self
             .buckets
             .iter()
@@ -135,10 +135,10 @@ impl Contents {
         }
     }
 
-    /// Returns (bucket name, lower bound in milliseconds) for the timestamps of new versions. A
-    /// bucket needs a bound only if its saved versions are dated ahead of the clock. Without the
-    /// bound, new versions would get lower timestamps than the saved ones. A consumer of a sink (a
-    /// change feed) would then treat new events as outdated.
+    /// Returns a lower bound for the timestamps of new writes, in milliseconds, for each bucket
+    /// that needs one. A bucket needs a bound only if its saved versions are dated ahead of the
+    /// clock. Without the bound, new writes would get lower timestamps than the saved versions. A
+    /// consumer of a sink (a change feed) would then treat new events as outdated.
     pub(super) fn min_version_timestamps(
         &self,
         options: &RestoreOptions,
@@ -150,9 +150,9 @@ impl Contents {
             1 + now_ms.abs_diff(time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms));
 
         let lower_bound_for = |SavedBucket { header, .. }: &SavedBucket| {
-            // Only strongly consistent buckets and buckets with a sink need a lower bound. In other
-            // buckets, a bound in the future would only stop last-write-wins from following the
-            // wall clock.
+            // Only strongly consistent buckets and buckets with a sink need a lower bound. Other
+            // buckets would gain nothing from it. And with a bound in the future, last-write-wins
+            // would no longer order their writes by wall clock time.
             let has_sink = self
                 .configuration
                 .sinks

@@ -44,12 +44,13 @@ impl Contents {
             .map(String::as_str)
             .collect();
 
-        // Prefer the setting saved in the backup, because it also lists the cluster's other keys.
-        // It is also the only sign of encryption if the admin ran `age --decrypt` on the file.
+        // Prefer the setting saved in the backup, because it lists all of the cluster's keys, not
+        // only the admin's. Also, if the admin has already run `age --decrypt` on the file, the
+        // saved setting is the only sign that the backup was encrypted.
         //
-        // But ignore the saved setting if it lacks the admin's key, the one that decrypted this
-        // backup. The admin could not decrypt the new backups otherwise. The key can be missing if
-        // a machine's local configuration overrode the setting.
+        // But ignore the saved setting if it lacks the key that decrypted this backup, because the
+        // admin could then not decrypt new backups. That key can be missing if a machine's local
+        // configuration overrode the setting.
         let is_usable = |saved_setting: &&String| {
             known_public_keys.is_empty()
                 || known_public_keys

@@ -1,6 +1,6 @@
-//! The alarms about restores. They report three conditions. A restore was interrupted. A restored
-//! cluster is still a copy, and has not been promoted to replace the original. Or a repair of
-//! damaged control files (the cluster's metadata) has lost the names of buckets.
+//! Raises an alarm if a restore was interrupted, or if a restored cluster has not yet been promoted
+//! to replace the original. Also raises one if a repair of damaged control files (the cluster's
+//! metadata) has lost the names of buckets.
 
 use crate::Backups;
 use ringfort_observe::alarm::{Finding, Subject};
@@ -18,8 +18,8 @@ impl Backups {
             .unfinished_restores()
             .filter(|restore| self.is_interrupted(restore))
             .filter_map(|restore| Some((restore.attempt?.node, restore)))
-            // Prefer a restore that ran on this node. This alarm is the only way for the other
-            // nodes to learn that such a restore was interrupted.
+            // Only one restore is reported, so prefer one that ran on this node. The other nodes
+            // learn of its interruption only through this node's alarm.
             .min_by_key(|(node, _)| *node != this_node)?;
 
         let (closed_bucket_list, abort_instructions) = match restore.replaced_bucket() {

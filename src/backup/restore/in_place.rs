@@ -16,9 +16,10 @@ use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::index::INDEXES_MAX;
 use ringfort_runtime::error::NodeError;
 
-/// The staging bucket inherits the replaced bucket's lower bound for version timestamps, plus this
-/// margin. The margin is needed because the replaced bucket already has versions above its bound:
-/// version timestamps come from a hybrid logical clock, whose counter advances with each write.
+/// A bucket may have a lower bound for the timestamps of new writes. The staging bucket inherits
+/// the replaced bucket's bound, plus this margin. The margin covers the writes that the replaced
+/// bucket has already received. Their timestamps lie slightly above its bound, because each write
+/// advances the counter of a hybrid logical clock.
 const TIMESTAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
@@ -64,15 +65,15 @@ pub(super) fn adopt_existing_definition(
     // its newer values back, and so undo the restore.
     state.check_not_linked(name)?;
 
-    // Only a bucket of app objects (stateful instances of the app's classes) has the alarms index.
-    // That test fails for a "recovered" bucket, which a repair rebuilt after the control files (the
-    // cluster's metadata) were damaged. Such a bucket has lost its indexes, so assume that it may
+    // A bucket of app objects (stateful instances of the app's classes) is normally recognized by
+    // `ALARMS_INDEX`. But a "recovered" bucket has lost its indexes: a repair rebuilt it after the
+    // control files (the cluster's metadata) were damaged. So assume that a recovered bucket may
     // hold app objects.
     let backup_has_objects =
         saved_header.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved_header.name);
-    // The repair of a recovered bucket may have mistaken a `siblings` bucket (retains concurrent
-    // writes) for `lww` (last write wins). The values of both kinds look the same unless there are
-    // concurrent writes.
+    // The repair also had to guess the bucket's kind from its values. A `siblings` bucket (retains
+    // concurrent writes) looks like an `lww` bucket (last write wins) unless it holds concurrent
+    // writes. So accept a recovered `lww` bucket in place of a `siblings` bucket.
     if is_recovered_bucket(&saved_header.name)
         && (
             saved_header.definition.kind,
@@ -145,9 +146,9 @@ impl Restore {
         self.lock.finish(filled_buckets).await?;
 
         // Send the deletes only after the switch has succeeded, or consumers could lose keys that
-        // still exist. If computing or sending the deletes fails, only add a note to the report.
-        // Computing them reads the old bucket, and damage to that bucket must not prevent its
-        // restore.
+        // still exist. A failure to compute or send the deletes only adds a note to the report. It
+        // must not fail the restore, because computing them reads the old bucket, which may be
+        // damaged.
         let log_deletes = async { sinks.log_changes(staging_id, deletes_result?).await };
         if let Err(error) = log_deletes.await {
             report.notes.push(format!(

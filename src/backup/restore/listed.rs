@@ -158,7 +158,8 @@ impl Backups {
         )
     }
 
-    /// Opens a file of this machine's backup directory. `None` if there is no such backup.
+    /// Opens the backup `name` in this machine's configured or default backup directory. `None` if
+    /// there is no such backup.
     pub(crate) async fn open_local_backup(&self, name: &str) -> Result<Option<File>, NodeError> {
         // Accept only the file name of a backup, to prevent path traversal and access to other
         // files.

@@ -29,9 +29,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::storing::ImportWriter;
 use ringfort_transfer::import::{RowError, exported};
 
-/// The first stage takes small buckets until their total [`TargetBucket::weight`] reaches a budget.
-/// The budget is the weight of the whole restore divided by [`FIRST_STAGE_BUDGET_DIVISOR`], but at
-/// least this value.
+/// The first stage takes buckets, the smallest first, while their total [`TargetBucket::weight`]
+/// fits a budget. The budget is the weight of the whole restore divided by
+/// [`FIRST_STAGE_BUDGET_DIVISOR`], but at least this value.
 const FIRST_STAGE_BUDGET_MIN: u64 = 10_000_000;
 const FIRST_STAGE_BUDGET_DIVISOR: u64 = 200;
 const UNDELIVERED_BATCH_BYTES: usize = 1024 * 1024;
@@ -52,7 +52,7 @@ impl TargetBucket {
 
 /// Groups the buckets into stages. The first stage has the queues, the small buckets and the
 /// buckets of app objects (stateful instances of the app's classes). Each remaining bucket gets its
-/// own stage, and smaller buckets come first.
+/// own stage, roughly from the smallest to the largest.
 pub(super) fn group_into_stages(mut targets: Vec<TargetBucket>) -> Vec<Vec<TargetBucket>> {
     let mut remaining_budget = FIRST_STAGE_BUDGET_MIN
         .max(targets.iter().map(TargetBucket::weight).sum::<u64>() / FIRST_STAGE_BUDGET_DIVISOR);
@@ -66,8 +66,9 @@ pub(super) fn group_into_stages(mut targets: Vec<TargetBucket>) -> Vec<Vec<Targe
                     .is_some()
         });
 
-    // Use file order within the first stage, and among later buckets whose weights have the same
-    // order of magnitude. Seeking backwards would mean decompressing the file from its start.
+    // Prefer file order, because seeking backwards means decompressing the file from its start.
+    // Sort the first stage by file position. Sort the later buckets by the order of magnitude of
+    // their weight, and then by file position.
     sort::by_key(&mut first_stage, |target| {
         target.saved.lines.start.byte_offset
     });

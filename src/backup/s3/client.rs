@@ -150,9 +150,9 @@ impl Client {
             return Ok(uploads);
         }
 
-        // The MinIO server treats the prefix as a complete object name, so repeat the request
-        // without a prefix. The server refuses this second request if a policy limits the access
-        // key to the backup folder. In that case, return the empty result from above.
+        // An empty result may be wrong, because the MinIO server treats the prefix as a complete
+        // object name. So repeat the request without a prefix. A server refuses that request if a
+        // policy limits the access key to the backup folder. In that case, return the empty result.
         match self.list_uploads(&[("uploads", "")]).await {
             Err(error) if error.is_transient => Err(error),
             result => Ok(result.unwrap_or(uploads)),
@@ -229,7 +229,8 @@ impl Client {
 
     /// Finds out why S3 has denied an upload. A bucket policy that demands server-side encryption
     /// causes the same response as a missing permission. To distinguish the two, this function
-    /// creates an empty upload with each encryption method.
+    /// tries to create an empty upload with each other encryption method. If one succeeds, the
+    /// policy is the cause.
     async fn explain_denied_upload(&self, name: &str, error: S3Error) -> S3Error {
         let other_methods = S3_ENCRYPTION_METHODS
             .into_iter()
@@ -323,8 +324,8 @@ impl Client {
 
         let mut retries = self.retries();
         let (mut listing, object) = loop {
-            // Disable the retries inside `list`, since this loop has its own. `list` also requests
-            // the object versions, which are optional. If that request kept failing, its retries
+            // Disable the retries inside `list`, since this loop has its own. One of the requests
+            // in `list`, the one for object versions, is optional. If it kept failing, retrying it
             // would delay a finished backup for the whole retry period.
             match (Self {
                 retry_period: Duration::ZERO,
@@ -494,9 +495,10 @@ impl Client {
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
         let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str())
             .map_err(|error| S3Error::permanent(error.to_string()))?;
-        // In a cluster that was restored as a copy of another, `settings.outbound` is overridden to
-        // forbid outgoing calls. GET and HEAD requests use the configured value without that
-        // override, so that such a cluster can still list and download backups.
+        // A cluster that was restored as a copy of another must not call external servers, so its
+        // `settings.outbound` is overridden to forbid that. But it must still be able to list and
+        // download backups. So GET and HEAD requests use the configured value, without the
+        // override.
         let settings = self.configuration.current();
         let outgoing_calls = if matches!(request.method, Method::Get | Method::Head) {
             &settings.configured().outbound

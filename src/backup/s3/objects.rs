@@ -100,8 +100,8 @@ impl Listing {
     /// Sets `is_versioned` if `headers` contain a version id. `headers` must come from a response
     /// about an object in this bucket.
     pub fn detect_versioning(&mut self, headers: &HeaderMap) {
-        // Ignore the id if the server cannot list versions, because some servers without versioning
-        // send a version id too.
+        // Some servers without versioning send a version id too. So ignore the id if the server
+        // does not implement the listing of versions.
         self.is_versioned |=
             !matches!(self.version_listing, VersionListing::Unsupported) && has_version_id(headers);
     }

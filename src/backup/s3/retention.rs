@@ -133,9 +133,9 @@ impl S3Backups {
 /// The backups that exceed the retention limit now that `new_backup` exists, in the order of
 /// `cluster_backups`.
 ///
-/// Hidden backups (those behind an S3 delete marker) are not counted when deciding which visible
-/// backups to delete. A hidden backup is unreliable: it may be a truncated upload, and an S3
-/// lifecycle rule may remove it at any time.
+/// A hidden backup (one behind an S3 delete marker) never causes a visible backup to be deleted.
+/// Hidden backups are unreliable: one may be a truncated upload, and an S3 lifecycle rule may
+/// remove it at any time.
 fn backups_to_prune<'l>(
     schedule: &Schedule<S3Folder>,
     cluster_backups: &[(SavedBackup, &'l Object)],

@@ -48,8 +48,9 @@ const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
 const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
 /// The smallest part size that is used for a multipart upload. S3 accepts at most 10,000 parts,
-/// each of at least 5 MiB. Some servers also require equal part sizes. The part size is therefore
-/// derived from the backup's estimated size, and grows only if that estimate was far too low.
+/// each of at least 5 MiB, so a large backup needs larger parts. Some servers also require equal
+/// part sizes. The size is therefore chosen in advance, from the backup's estimated size. It grows
+/// during the upload only if that estimate was far too low.
 const PART_BYTES_MIN: u64 = 8 * 1024 * 1024;
 const TARGET_PART_COUNT: u64 = 5000;
 /// After this many parts, the part size doubles every [`PARTS_PER_DOUBLING`] parts.
@@ -126,9 +127,9 @@ impl S3Backups {
                     .min(schedule.interval / 4)
                     .max(RETRY_DELAY_MIN);
 
-            // Report the first failure only if it is an S3 error and the S3 credentials are set.
-            // Any other first failure may mean that the nodes are still starting, or that an admin
-            // is still entering the settings.
+            // Report every failure from the second on. Report the first only if it is an S3 error
+            // and the S3 credentials are set. Any other first failure may just mean that the nodes
+            // are still starting, or that an admin is still entering the settings.
             if history.failure_count > 1
                 || (matches!(error, NodeError::S3(_)) && schedule.dir.has_credentials())
             {
@@ -245,9 +246,10 @@ impl S3Backups {
         }
 
         // An empty cluster (no buckets and no tasks) may be waiting to be restored from another
-        // cluster's backups. If the folder has such backups, do not upload, because the empty
-        // backup would become the newest. If the folder has none, the cluster may still be waiting,
-        // with the wrong folder configured. So upload only if the cluster has documents to save.
+        // cluster's backups. An empty backup must not become the newest one beside those. A folder
+        // without such backups proves nothing, because the wrong folder may be configured. So an
+        // empty cluster uploads only if the folder has no other cluster's backups, and there are
+        // documents to save.
         let has_backups_of_other_clusters = initial_listing
             .objects
             .iter()

@@ -22,8 +22,8 @@ pub const CONTROL_LEADER_TIMEOUT: Duration = Duration::from_millis(1700);
 pub const CONTROL_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest network round trip that the election and gossip timeouts are designed for.
 pub const CONTROL_ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
-/// The lowest throughput to a peer that the timeouts are designed for, in bytes per second. A 1
-/// Mbit/s link shared by two peers still gives each more than 1.5 times this rate.
+/// The lowest throughput to a peer that the timeouts are designed for, in bytes per second. For
+/// comparison, two peers that share a 1 Mbit/s link each get more than 1.5 times this rate.
 pub const CONTROL_THROUGHPUT_MIN: u64 = 32 * 1024;
 /// How often a node checks the timers of the Raft group.
 pub const CONTROL_TICK: Duration = Duration::from_millis(50);

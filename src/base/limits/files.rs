@@ -8,9 +8,9 @@ use crate::limits::{RECORD_BYTES_MAX, VALUE_BYTES_MAX};
 pub const EXPORTED_LINE_BYTES_MAX: usize = 2 * RECORD_BYTES_MAX;
 /// The maximum size of one import row: a value and its JSON or CSV quoting.
 pub const IMPORT_ROW_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
-/// How long the upload of an import may stall. A database that produces the rows may pause for
-/// minutes. Other request bodies get less time, but this sender is authenticated and allowed to
-/// write.
+/// How long the upload of an import may stall. The timeout is longer than for other request bodies,
+/// because a database that produces the rows may pause for minutes. That is safe, because the
+/// sender is authenticated and allowed to write.
 pub const IMPORT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many bytes of rows an import may have in flight. At this limit the import waits until the
 /// older half of those rows is written. A higher limit would delay client writes on a slow link. It

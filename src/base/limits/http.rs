@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::limits::LIST_PAGE_MAX;
 
-/// How long a connection may be idle. It exceeds a minute, because most devices report once a
-/// minute, and many proxies keep an idle connection for a minute. With a timeout of one minute, the
-/// connection could close just as the next request is sent, and that request would be lost.
+/// How long a connection may be idle. Most devices send a request once a minute, and many proxies
+/// keep an idle connection for a minute. The timeout must be longer than that, or the connection
+/// could close just as the next request is sent, and that request would be lost.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long a client may stop reading its response while other responses wait for memory.

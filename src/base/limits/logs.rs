@@ -5,8 +5,8 @@ use std::time::Duration;
 /// The maximum size of one log line. It holds a message of a screen or two with its fields, or a
 /// backtrace.
 pub const LOG_LINE_BYTES_MAX: usize = 32 * 1024;
-/// The size of a log block. A block takes one disk read and holds a few hundred lines. A search can
-/// skip a whole block.
+/// The size of a log block, the unit that a search either reads or skips. A block takes one disk
+/// read and holds a few hundred lines.
 pub const LOG_BLOCK_BYTES: usize = 64 * 1024;
 /// The size of one log segment. A full log drops its oldest lines one segment at a time.
 pub const LOG_SEGMENT_BYTES: u64 = 8 * 1024 * 1024;

@@ -16,8 +16,8 @@ pub const HANDOFF_PAGE_OBJECTS: usize = 500;
 /// How many partition handoffs a node runs at a time. The limit leaves the node capacity for other
 /// work.
 pub const CONCURRENT_HANDOFFS_MAX: usize = 4;
-/// The delay before a node resends a report to the Raft group, which holds the cluster's metadata.
-/// An example is the report that a handoff has finished.
+/// The delay before a node resends a status report, such as "handoff finished", to the Raft group
+/// that holds the cluster's metadata.
 pub const CONTROL_REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a handoff pauses while the local store is busy: about one slow sync.
 pub const HANDOFF_BUSY_PAUSE: Duration = Duration::from_millis(20);

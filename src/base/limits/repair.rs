@@ -23,8 +23,8 @@ pub const ACTIVE_COMPARISONS_MAX: usize = 4;
 /// priority. Client writes are refused at four times this backlog.
 pub const REPAIR_UNINDEXED_BYTES_MAX: usize = crate::limits::UNINDEXED_BYTES_MAX / 4;
 
-/// After a forward jump of the wall clock, the new time is not used to delete expired values until
-/// the clock has been stable for at least this long. A clock that goes wrong on Friday evening can
-/// thus be corrected on Monday. Meanwhile, values written before the jump keep using space. Jumps
-/// are tracked in fixed windows of this length, so the wait can be up to twice as long.
+/// How long the wall clock must be stable after a forward jump before the new time is used to
+/// delete expired values. Three days let an operator correct on Monday a clock that went wrong on
+/// Friday evening. Meanwhile, expired values from before the jump keep using disk space. Jumps are
+/// tracked in fixed windows of this length, so the wait can be up to twice as long.
 pub const CLOCK_TRUSTED_AFTER: Duration = Duration::from_secs(72 * 3600);

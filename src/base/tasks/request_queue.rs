@@ -1,10 +1,10 @@
 //! Runs request tasks one after the other, as long as one CPU core can keep up with them.
 //!
 //! tokio wakes a second thread whenever two tasks are ready. A request task runs for only
-//! microseconds, so the wake-up and the cache misses cost more than parallelism gains. Instead, a
-//! single tokio task polls all ready request tasks from a queue. The queue falls back to using all
-//! cores if the polls nearly saturate one thread, or if a task blocks. Each poll then becomes a
-//! separate tokio task.
+//! microseconds, so the wake-up and the cache misses cost more than parallelism gains. To avoid
+//! that cost, a single tokio task polls all ready request tasks from a queue. If the polls nearly
+//! saturate one thread, or if a task blocks, each poll becomes a separate tokio task, so that all
+//! cores are used.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -85,9 +85,9 @@ pub async fn yield_to_ready_tasks() {
     }
 }
 
-/// If a poll is blocked, moves the tasks queued behind it to other threads. The queue makes the
-/// same check when it schedules a task. Call this periodically as well, because no further task may
-/// be scheduled.
+/// If a poll is blocked, moves the tasks queued behind it to other threads. Call this periodically.
+/// The queue makes the same check whenever it schedules a task, but without new requests that check
+/// would never run.
 pub fn spread_if_blocked() {
     if let Some(queue) = QUEUE.get() {
         queue.spread_if_blocked(queue.now_ns());

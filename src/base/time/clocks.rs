@@ -23,7 +23,7 @@ pub type Uptime = Timestamp<SinceProcessStart>;
 /// machine is suspended.
 pub type BootTime = Timestamp<Boot>;
 
-/// The instant at which [`Uptime`] is zero.
+/// The readings of the boot clock and the wall clock at the instant when [`Uptime`] is zero.
 static ORIGIN: LazyLock<(BootTime, WallTime)> =
     LazyLock::new(|| (BootTime::now(), WallTime::now()));
 

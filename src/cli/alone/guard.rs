@@ -2,7 +2,7 @@
 //! orphans. It kills all its descendants when the lease (this machine's right to run the command)
 //! ends, or when its socket to `alone` closes. So the descendants end in time even if `alone` is
 //! killed or suspended. If the guard is killed, `alone` kills the descendants. If both are killed
-//! at once, the kernel kills only the command itself.
+//! at once, the kernel kills the command, but its descendants survive.
 //!
 //! This file is `alone`'s side of the socket; [`process`] is the guard's.
 
@@ -93,8 +93,8 @@ impl Channel {
 
 pub(super) struct Guard {
     /// The guard process, which leads the command's process group. The group's ID is the guard's
-    /// process ID, which cannot be reused until the guard is reaped. So `kill` signals the group
-    /// first, and then reaps the guard.
+    /// process ID, which another process may reuse once the guard is reaped. So `kill` signals the
+    /// group before it reaps the guard.
     process: Child,
     channel: Channel,
     lease_end: BootTime,

@@ -109,7 +109,8 @@ impl OutputTail {
     }
 
     /// After the command has ended, waits until all its output is forwarded. Gives up after three
-    /// idle seconds, because an unrelated process may hold a pipe open.
+    /// seconds in which no write is seen in progress, because an unrelated process may hold a pipe
+    /// open forever.
     pub(super) async fn drain(&mut self) {
         let mut idle_seconds = 0;
         while idle_seconds < 3

@@ -150,7 +150,7 @@ async fn run_test(
 
 /// Whether a test file is written for Vitest, Jest or Node's test runner. Such files have the same
 /// suffixes as Ringfort's, but register tests by calling functions such as `describe`. The check
-/// only scans the source text, because loading such a file would fail at the import of its runner.
+/// only scans the source text. Loading such a file would fail, because it imports its runner.
 fn is_for_another_runner(path: &Path) -> io::Result<bool> {
     let bytes = std::fs::read(path)?;
     let code = ringfort_base::text::decode_lossy(&bytes);

@@ -49,8 +49,8 @@ pub(super) struct DevApp {
     last_snapshot: DirSnapshot,
     /// Maps each fleet name to a token for the device [`DEVICE_ID`].
     device_tokens: BTreeMap<String, String>,
-    /// Each node has a web port, on which it serves the app's pages. This list holds the ports that
-    /// are not open yet. Once a port is open, its URL is in `web_urls`.
+    /// The ports for the app's web pages (one per node) that are not open yet. When a port is
+    /// opened, it is removed from this list and its URL is added to `web_urls`.
     unopened_web_ports: Vec<WebPort>,
     web_urls: Vec<String>,
     /// Whether the most recent deployment failed.
@@ -112,8 +112,8 @@ impl DevApp {
         };
 
         // Allow unsigned apps, and allow the app to import data files from its own directory. These
-        // settings are cluster-wide, but they are sent to each node, so that no node still has the
-        // old values when the app is deployed.
+        // settings are cluster-wide, but one node may apply a change later than another. So send
+        // them to every node before the app is deployed.
         for (_, client) in &app.nodes {
             for (key, value) in [
                 ("app_unsigned", "true"),

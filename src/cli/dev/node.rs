@@ -29,9 +29,9 @@ use ringfort_store::data_dir;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two checks of a node's readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Setting this environment variable to 0 turns off the automatic backups to the default directory.
-/// It is used in preference to forcing `backup_dir` to `off`, so that a developer can still enable
-/// backups by setting `backup_dir`.
+/// Limits the disk space for automatic backups in the default directory. Dev nodes get the value 0,
+/// which turns those backups off. A developer can still enable backups with the setting
+/// `backup_dir`. That would be impossible if the environment forced `backup_dir` to `off`.
 const BACKUP_SPACE_VARIABLE: &str = "RINGFORT_BACKUP_SPACE";
 
 /// One node of the dev cluster, with its process once it is started.
@@ -103,9 +103,9 @@ impl DevNode {
             "# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peer_port}\"\n"
         );
 
-        // Preserve any `web_port` line from an earlier run. The node is already listening on that
-        // port, so `WebPort::open` will find the port in use. Only this line tells `open` that the
-        // node itself holds the port.
+        // Preserve any `web_port` line from an earlier run, because the node is already listening
+        // on that port. Without the line, `WebPort::open` would assume that another program holds
+        // the port, and would choose a different one.
         let config_path = self.data_dir.join(config::CONFIG_FILE_NAME);
         let old_text = std::fs::read_to_string(&config_path).unwrap_or_default();
         let web_port_line = old_text
@@ -352,9 +352,9 @@ async fn wait_until_ready(control_client: &Client, pid: Option<u32>) -> Result<(
     }
 }
 
-/// Checks that the node behind the control socket is ready. Also checks that the node is in the
-/// process group of `pid`, the process that this command started. The second check detects another
-/// node that is already running on the same data directory.
+/// Checks that the node behind the control socket is ready, and is the node that this command
+/// started as process `pid`. A node outside the process group of `pid` is a different node, which
+/// was already running on the same data directory.
 async fn check_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {
     control_client.get_bytes("/readyz").await?;
     let status: Status = control_client.get("/v1/status").await?;

@@ -124,8 +124,8 @@ impl<'d> Download<'d> {
                 Err(failure) => failure,
             };
 
-            // Retry an unreachable node only if it has responded before (`expected_sha256` is set).
-            // So with a wrong address, the command fails immediately.
+            // Retry an unreachable node only if it has responded before, so that a wrong address
+            // fails immediately. `expected_sha256` is set by the first successful response.
             let is_retryable = failure.exit == Exit::TryAgain
                 || (failure.exit == Exit::Unavailable && self.expected_sha256.is_some());
             if !is_retryable {

@@ -43,8 +43,8 @@ pub(super) fn warn_of_conflicts() {
     }
 }
 
-/// Returns the files to write. The package includes a configuration file, so the command-line
-/// options are merged into that file.
+/// Returns the files to write: the package's configuration file with the command-line options
+/// merged in, and the systemd drop-in for a port below 1024. Each is omitted if it is not needed.
 pub(super) fn config_files_to_write(
     options: &InstallArguments,
 ) -> Result<Vec<InstallFile>, Failure> {

@@ -92,9 +92,9 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> CommandResult
         }
     };
 
-    // The systemd unit of the earlier installation may grant the capability to bind a port below
-    // 1024. The package's unit needs a drop-in file for that capability. If the capability is
-    // needed, write the drop-in before removing the earlier unit.
+    // If the service listens on a port below 1024, the earlier installation's unit grants the
+    // capability for that. The package's unit gets the capability only from a drop-in file. So
+    // write that file, if it is needed, before removing the earlier unit.
     write_changed_files(
         &package::config_files_to_write(&InstallArguments::default())?,
         &mut Vec::new(),

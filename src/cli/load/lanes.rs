@@ -1,9 +1,10 @@
 //! Sends the scheduled requests of a load run. A lane is a worker with one connection. An idle lane
-//! takes the next request, waits until the request's scheduled time, sends the request and waits
-//! for the response. While all lanes are busy, overdue requests stay in the schedule. Latency is
-//! measured from the scheduled time, not from the time of sending. So the time that a request waits
-//! for a free lane counts as latency, and a stalled node cannot hide its stall by delaying the
-//! sending (coordinated omission).
+//! takes the next request, sends it at its scheduled time, and waits for the response. While all
+//! lanes are busy, overdue requests stay in the schedule.
+//!
+//! Latency is measured from the scheduled time, not from the time of sending. This avoids
+//! coordinated omission: if a stalled node keeps all lanes busy, the time that later requests wait
+//! for a free lane counts as latency.
 
 use std::cell::{Cell, RefCell};
 use std::io;

@@ -33,7 +33,7 @@ pub struct LongPollingDevices<'a> {
 pub struct LongPollStats {
     #[serde(rename = "devices")]
     device_count: usize,
-    /// The number of served devices. A device is served once its first read has been answered.
+    /// The number of devices whose first read has been answered.
     #[serde(rename = "served")]
     served_count: usize,
     /// How long it took to serve those `served_count` devices, in seconds from the start of the

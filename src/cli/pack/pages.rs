@@ -171,10 +171,12 @@ fn has_private_jwk(json: &serde_json::Value) -> bool {
 }
 
 /// Whether a file contains a private key. DER keys, JWK keys and keys from `ringfort app keygen`
-/// are recognized only if they make up the whole file. PEM, PGP, age and PuTTY keys are recognized
-/// anywhere in the file, by their marker strings. The source code of a key-parsing library contains
-/// these markers too. So a marker counts only if key material follows it, or if it is a PEM marker
-/// that ends the file's first line.
+/// are recognized only if they make up the whole file.
+///
+/// PEM, PGP, age and PuTTY keys are recognized anywhere in the file, by their marker strings. A
+/// marker alone is not enough, because the source code of a key-parsing library contains markers
+/// too. Key material must follow the marker. The exception is a PEM marker at the end of the file's
+/// first line, which always counts as a key.
 fn is_private_key(content: &[u8]) -> bool {
     const MARKERS: [&str; 5] = [
         "PRIVATE KEY-----",
@@ -346,8 +348,8 @@ fn is_script(path: &str) -> bool {
     path.ends_with(".js") || path.ends_with(".mjs")
 }
 
-/// For each start tag whose name begins with `name_prefix`, returns the tag's text after that
-/// prefix. That text includes the attributes.
+/// Finds each tag whose name begins with `name_prefix`, and returns the rest of the tag, including
+/// its attributes. For the prefix `link`, `<link rel=icon>` yields ` rel=icon`.
 fn tag_attributes<'h>(html: &'h str, name_prefix: &str) -> impl Iterator<Item = &'h str> {
     html.split('<')
         .skip(1)

@@ -37,8 +37,8 @@ use ringfort_net::client::full_body;
 /// How long one dequeue request waits for a job. The wait is shorter than the timeouts of common
 /// proxies.
 const LONG_POLL_MS: u64 = 30_000;
-/// The delay before retrying a request about a leased job, such as a lease renewal. Other short
-/// waits in this file are multiples of this delay.
+/// The fixed delay before retrying a request about a leased job, such as a lease renewal. This file
+/// also uses it as the unit for other short waits and thresholds.
 const BASE_DELAY: Duration = Duration::from_millis(250);
 /// How long a stopping worker waits for the response to its pending dequeue request. The response
 /// may contain a job, which the worker must release so that other workers can take it at once.
@@ -68,8 +68,8 @@ pub struct WorkArguments {
 }
 
 struct Worker<'w> {
-    /// Creates a client. That can fail at boot, when the Ringfort node has not started yet. So the
-    /// worker calls this for each request, rather than once at startup.
+    /// Creates a client. The worker calls this function for each request, rather than once at
+    /// startup, because it can fail at boot until the Ringfort node has started.
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
     /// The deduplication key of the last printed message. It prevents printing the same message
@@ -601,9 +601,10 @@ impl Worker<'_> {
         let mut min_lease_left = time_left_to_start().max(time_left_of(self.options.lease));
 
         // Renew the lease now if it might expire soon, so that the command is not killed just after
-        // it starts. `min_lease_left` is only a lower bound. It is based on `start_within_ms`,
-        // which ends when either the lease or the job's TTL expires. So with a short TTL, the lease
-        // may last longer than `min_lease_left`.
+        // it starts. The renewal may be unnecessary, because `min_lease_left` is only a lower
+        // bound. It is the larger of two bounds. One is the time left to start the job, which ends
+        // when either the lease or the job's TTL expires. The other assumes that the lease began as
+        // early as `requested_at`.
         if !time_left_to_start().is_zero()
             && min_lease_left < (self.lease_duration() / 2).min(4 * BASE_DELAY)
         {

@@ -120,9 +120,10 @@ async fn report_missing_ids(
 ) -> CommandResult {
     let mut missing_ids = Vec::new();
     for hour in hours {
-        // Each id begins with its hour, so the ids of one hour are adjacent in the sorted set.
-        // Compare their count and checksum with the node's values for the delivered events. Fetch
-        // the hour's delivered ids only if the count or the checksum differs.
+        // Each id begins with its hour, so this hour's ids are adjacent in the sorted
+        // `received_ids`. The node reports the count and the checksum of the ids that it delivered
+        // in this hour. Fetch those ids only if the received ids have a different count or
+        // checksum.
         let received_in_hour = received_ids
             .range(hour.hour.as_str()..)
             .take_while(|id| id.starts_with(&hour.hour));

@@ -50,8 +50,8 @@ type PathSuffixFn<'r> = &'r (dyn Fn(BatchSizer) -> String + Sync);
 struct Consumer<'a> {
     client: &'a Client,
     arguments: &'a PullArguments,
-    /// Whether the node has ever responded. Until then, a failure suggests a wrong address rather
-    /// than a restarting node, so the request is retried only with `--follow`.
+    /// Whether the node has ever responded. A failure before the first response suggests a wrong
+    /// address rather than a restarting node. Such a failure is retried only with `--follow`.
     has_responded: bool,
     /// Adapts the batch size limit. The limit shrinks when a response is interrupted.
     batch_sizer: BatchSizer,
@@ -141,8 +141,8 @@ pub(super) async fn run(
 }
 
 impl Consumer<'_> {
-    /// Whether the sink has no events left. More events may come even after an empty batch. The
-    /// sink may still be copying the existing values of its buckets. Also, another consumer may
+    /// Whether the sink has no events left. An empty batch does not prove that, for two reasons.
+    /// The sink may still be copying the existing values of its buckets. And another consumer may
     /// hold unconfirmed events, which are delivered again if that consumer crashes.
     async fn is_sink_empty(&mut self) -> Result<bool, Failure> {
         let sink: SinkView = self.request_json(Method::GET, &|_| String::new()).await?;

@@ -40,14 +40,15 @@ pub struct ImportFile {
 }
 
 impl ImportFile {
-    /// Opens the file. The format comes from `--format`, or else from the file's extension. A pipe
-    /// or a file without an extension is recognized by its content, and so is a workbook.
+    /// Opens the file. The format comes from `--format`, or else from the file's extension. If
+    /// neither gives a format, it is detected from the content, but only for a pipe, a workbook or
+    /// a file without an extension. Any other file with an unknown extension is refused.
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
         let path = &arguments.file;
         let mut source = UploadSource::open(&arguments.file)?;
 
-        // Reject an empty `.json` file. An empty NDJSON file is valid, because it is the export of
-        // an empty bucket.
+        // Reject an empty file only if its extension is `.json`. An empty NDJSON file is valid,
+        // because exporting an empty bucket produces one.
         if source.len == Some(0)
             && path
                 .extension()

@@ -1,8 +1,10 @@
-//! Detects and repairs the loss of acknowledged writes on this node. Each check has three steps. It
-//! requests the journal positions that the peers last saw from this node. It verifies the data
-//! journal and the control (Raft) journal against those positions. After a loss, it advances the
-//! refill, which copies the lost data back from other nodes. The parent module states the
-//! invariants that determine this order.
+//! Detects and repairs the loss of acknowledged writes on this node. The parent module states the
+//! invariants.
+//!
+//! A check first requests the journal positions that the peers last saw from this node. It then
+//! verifies the data journal and the control (Raft) journal against those positions. After a loss,
+//! it also advances the recovery. The node regains its Raft vote by catching up with the leader,
+//! and copies lost data back from other nodes (a *refill*).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -383,10 +385,10 @@ impl DurabilityChecker {
         self.finish_refill().await
     }
 
-    /// Raises the fencing tokens of all register buckets. Such a bucket is a set of locks, and
-    /// issues a fencing token to each lock holder. A partial refill copies from too few replicas,
-    /// so it may restore an outdated token. Without the raise, the bucket could then issue the same
-    /// token twice.
+    /// Makes all register buckets skip ahead in their fencing tokens. A register bucket is a set of
+    /// locks, and issues an increasing token to each lock holder. A partial refill copies from too
+    /// few replicas, so it may miss the latest token. Without the skip, the bucket could issue that
+    /// token again.
     async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {

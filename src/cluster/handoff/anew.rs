@@ -40,14 +40,14 @@ pub(super) struct SourceCopies {
 }
 
 impl PartitionTransfer {
-    /// Replaces the partition's stale objects. A local object is stale if it differs from every
-    /// source's copy. It is replaced with the merge of those copies, or removed if no source has
-    /// one. Each replacement is a single write rather than a delete and a later fetch, so a failing
-    /// source cannot leave the key missing. Returns whether the pull (the transfer of the
-    /// partition) may begin.
+    /// Replaces the partition's stale objects. Returns whether the pull (the transfer of the
+    /// partition) may begin. A local object is stale if it differs from every source's copy. It is
+    /// replaced with the merge of those copies, or removed if no source has one. Each replacement
+    /// is a single write, so a failing source cannot leave the key missing.
     ///
-    /// A bucket is skipped if this node may hold the only copy of an acknowledged write. In such a
-    /// bucket a deleted value may reappear, but no acknowledged value is lost.
+    /// A bucket is skipped if this node may hold the only copy of an acknowledged write. The whole
+    /// partition is skipped if too few sources remain for a complete refill. Skipping may let a
+    /// deleted value reappear, but it loses no acknowledged value.
     pub(super) async fn replace_stale_objects(
         &self,
         sources: &MergeSources,
@@ -280,9 +280,9 @@ impl PartitionTransfer {
     }
 }
 
-/// Drops the keys that this node does not own. A refill does not update such keys, although their
-/// owners may have deleted them and purged the tombstones. If this node later became an owner
-/// again, anti-entropy would spread the stale values.
+/// Drops the keys that this node does not own, if their owners hold every acknowledged write. A
+/// refill does not update these keys, so they may hold values that the owners have since deleted
+/// and purged. If this node became an owner again, anti-entropy would resurrect those values.
 pub(super) async fn drop_unowned_keys(
     handoff: &Arc<Handoff>,
     view: &View,

@@ -2,11 +2,12 @@
 //! (see `store::gaps`). The node refills a gap by copying its keys from the other owners, and
 //! serves all other keys meanwhile.
 //!
-//! This node takes part in no quorum for a lost key, so its copy does not change during the refill.
-//! Each key is copied from N-W+1 other owners (the sources), where N is the number of replicas and
-//! W the write quorum. An acknowledged write is missing from at most N-W owners, so at least one of
-//! these sources has it. The module `durability` applies the same rule to larger losses. If a
-//! bucket has no other owner, its gaps stay open until an operator accepts the loss.
+//! A key is lost while a gap prevents this node from reading it. This node takes part in no quorum
+//! for a lost key, so the local copy does not change during the refill. Each key is copied from
+//! N-W+1 other owners (the sources), where N is the number of replicas and W the write quorum. An
+//! acknowledged write is missing from at most N-W owners, so at least one of these sources has it.
+//! The module `durability` applies the same rule to larger losses. If a bucket has no other owner,
+//! its gaps stay open until an operator accepts the loss.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -128,15 +129,15 @@ impl GapRefiller {
         // sources. Wait for the longest time that a request may take.
         tokio::time::sleep(OPERATION_BUDGET).await;
         // An actor may write to a key only if it knows all of its earlier writes to that key. The
-        // gap may have destroyed some writes of the current actor.
+        // gap may have destroyed some writes of the current actor, so switch to a new one.
         self.handoff.store.renew_actor().await?;
         self.prepared_gaps = all_gaps.to_vec();
         Ok(())
     }
 }
 
-/// The refill of one gap in one bucket. Its methods return `Ok(None)` if too few sources could read
-/// the gap.
+/// The refill of one gap in one bucket. Its methods return `Ok(None)` if too few sources returned
+/// their copy of the gap's key range.
 struct GapRefill<'a> {
     transfer: PartitionTransfer,
     gap: Gap,
@@ -225,8 +226,8 @@ impl GapRefill<'_> {
         }
     }
 
-    /// Handles the local objects in the gap that no source's key listing included. Replaces or
-    /// removes those that are damaged or outdated.
+    /// Checks the objects that are still stored in the gap's key range, because the sources may not
+    /// have listed them. A lost key whose object matches no source's copy is replaced or removed.
     async fn replace_unlisted_objects(&self) -> Result<Option<()>, NodeError> {
         let [mut cursor, upper_bound] = self.gap.listing_bounds();
         while upper_bound.is_none() || cursor < upper_bound {
@@ -256,8 +257,8 @@ impl GapRefill<'_> {
         Ok(Some(()))
     }
 
-    /// Returns those of `keys` that are in the gap and are lost. Omits a key if its local object
-    /// matches one of `digests`.
+    /// Selects the keys to fetch from the sources. A key is selected if it is in the gap, the store
+    /// still reports it as lost (unreadable), and its local object matches none of `digests`.
     async fn find_keys_to_refill(
         &self,
         mut keys: Vec<IndexKey>,

@@ -51,9 +51,9 @@ impl Handoff {
     }
 
     /// Whether this node may serve pages. A node that has lost data still serves what it has left,
-    /// so that other nodes can recover from incomplete copies. No requester can mistake such a copy
-    /// for a complete one. Recording the loss in the layout raises the partition's epoch, so a
-    /// requester that is unaware of the loss sends an old epoch and is refused.
+    /// so that other nodes can recover from incomplete copies. It does so only once the layout
+    /// records the loss, which raises the partition's epoch. A requester that is unaware of the
+    /// loss sends an old epoch and is refused, so it cannot mistake the copy for a complete one.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_be_source(view, partition)

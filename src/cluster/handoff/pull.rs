@@ -495,8 +495,8 @@ impl PartitionTransfer {
             let view = self.handoff.control.view();
 
             // While the response was in flight, the bucket may have been removed, or this node may
-            // have stopped owning the key. Skip such an object. The cleanup of its key may already
-            // have run, so nothing would ever remove it.
+            // have stopped owning the key. Skip such an object. The cleanup of such keys may
+            // already have run, so nothing would ever remove the object if it were stored now.
             if let Some(bucket) = view.bucket_info(key.bucket())
                 && !super::may_drop_key(&view, self.handoff.cluster.identity.node, &key)
             {

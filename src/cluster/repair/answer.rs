@@ -238,9 +238,9 @@ impl Repair {
         });
 
         // Include the buckets that the peer is about to own, not only those that both nodes own
-        // now. The peer also sends this request to recover key ranges that disk damage has
-        // destroyed. If those buckets were left out, the peer would conclude that it has lost no
-        // keys in them.
+        // now. Besides anti-entropy, the peer uses this request to recover key ranges that disk
+        // damage has destroyed. If a bucket were left out, the peer would conclude that its
+        // destroyed range held no keys of that bucket.
         let (local_node, assignment) = (self.cluster.identity.node, view.assignment(partition));
         let is_sent_to_peer = |bucket_id: &BucketId| {
             view.bucket_info(*bucket_id)

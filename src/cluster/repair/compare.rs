@@ -169,8 +169,8 @@ impl Comparison {
     }
 
     /// Reads the next page of digests on both nodes. Returns
-    /// `(local digests, peer digests, last key)`, where both lists cover the same key range. The
-    /// last key is `None` if no page follows.
+    /// `(local digests, peer digests, last key)`. Both lists cover the same key range, which ends
+    /// at `last key`, or at the end of the partition if that is `None`.
     async fn fetch_digest_pages(
         &self,
         scope: SearchScope,

@@ -66,8 +66,8 @@ impl MissingFilesRecovery {
 
     /// Restarts this node, or returns the reason why it cannot restart yet. The node is eligible
     /// for a restart while the cluster can spare it and its configuration is valid.
-    /// `eligible_since` records when it became eligible. The peers must also have found their disks
-    /// intact, in checks that began after that time.
+    /// `eligible_since` records when it became eligible. Before the restart, each peer must also
+    /// pass a disk check that began after that time.
     async fn try_restart(
         &self,
         eligible_since: &mut Option<Instant>,

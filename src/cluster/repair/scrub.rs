@@ -1,7 +1,7 @@
 //! Schedules the scrub (`store::partition::summaries::scrub`), which reads all stored data to find
-//! disk damage. Two jobs are urgent: determining the extent of new gaps (destroyed key ranges), and
-//! rebuilding missing Merkle trees (the store's `summaries`). Apart from those, the scrub checks
-//! all partitions in one daily pass.
+//! disk damage. The scrub checks all partitions in a daily pass. Two urgent jobs take priority over
+//! that pass: determining the extent of new gaps (destroyed key ranges), and rebuilding missing
+//! Merkle trees (the store's `summaries`).
 //!
 //! On a running node, only the scrub replaces a damaged table (a file of the LSM tree). A read or
 //! compaction that finds damage merely triggers a check of the files.
@@ -63,9 +63,9 @@ pub struct ScrubProgress {
     pub last_mismatch: Option<String>,
 }
 
-/// The state of a full check, which verifies all files. A full check runs after damage to a chunk
-/// (a piece of a large value) is found. A peer also requests a full check before it copies its lost
-/// data from this node.
+/// The state of a full check, which verifies the checksums of all files. It is requested in two
+/// cases: when a chunk (a piece of a large value) is found damaged, and when a peer is about to
+/// recover its lost data from this node.
 #[derive(Clone, Copy, Default)]
 enum FullCheck {
     #[default]
@@ -170,9 +170,9 @@ impl Scrubber {
         self.request_scrub(partition);
 
         let has_found_nothing = self.store.damage().repair_count() == repairs_before;
-        // If something was repaired but no table was salvaged, the damage was in a chunk file. Such
-        // a file spans all partitions, and only this partition's chunks have been checked. So
-        // request a full check.
+        // If something was repaired but no table was salvaged (rewritten), the damage was in a
+        // chunk file. Such a file holds chunks of all partitions, and only this partition's chunks
+        // have been checked. So request a full check.
         if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged_before {
             *self.full_check.lock() = FullCheck::Requested;
         }
@@ -183,8 +183,8 @@ impl Scrubber {
         };
     }
 
-    /// Searches for the damaged table if a read error has suspended compactions (which the store
-    /// calls merges). Resumes compactions if all tables are intact.
+    /// Searches for the damaged table if a read error has suspended compactions
+    /// (`are_merges_suspended`). Resumes compactions if all tables are intact.
     async fn check_after_failed_compaction(&self, last_checked_at: &mut Option<Instant>) {
         if !self.store.are_merges_suspended()
             || last_checked_at.is_some_and(|checked_at| checked_at.elapsed() < RETRY_DELAY)
@@ -348,8 +348,9 @@ impl Scrubber {
         }
 
         match self.salvage(damaged_tables.clone()).await {
-            // The salvage opens all tables, and has hit a damaged one that is not in
-            // `damaged_tables`. Search all partitions for damaged tables, and try again.
+            // The salvage (the rewrite of damaged tables) opens all tables, and has found damage in
+            // one that is not in `damaged_tables`. Search all partitions for damaged tables, and
+            // try again.
             Err(NodeError::Corrupt { .. }) => self.passed_checks.lock().clear(),
             salvage_result => return salvage_result,
         }
@@ -429,8 +430,8 @@ impl Scrubber {
         Ok(())
     }
 
-    /// Checks one table. It counts as damaged only if two reads fail, so that a transient disk
-    /// controller error does not cause a salvage.
+    /// Runs one check of a table or of chunks. The check fails only if two reads fail, so that a
+    /// transient disk controller error does not cause a repair.
     async fn check_table(&self, check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         let Err(error) = self.read_table(check.clone(), priority).await else {
             return Ok(());

@@ -78,8 +78,8 @@ fn pause_after_batch(batch_len: usize) -> Duration {
 /// Keys, each with the fingerprint (content hash) of its tombstone.
 type Tombstones = Vec<(IndexKey, u64)>;
 
-/// One page of the expiry index, which the store calls the `due` index. The index lists tombstones
-/// and expiring objects by the time at which they may be purged.
+/// One page of the expiry index, which lists tombstones and expiring objects by the time at which
+/// they may be purged. A `DueRow` is one entry of that index.
 #[derive(Default)]
 struct ExpiryPage {
     rows: Vec<DueRow>,
@@ -404,7 +404,8 @@ impl Repair {
         purge_floor: u64,
         highest_timestamp: Option<Stamp>,
     ) -> bool {
-        // From here on, a copy that was read under a lower floor cannot bring back a purged key.
+        // Raise the floor in memory first, so that a copy that was read under a lower floor cannot
+        // resurrect a purged key.
         if !self.store.agree_to_purge_floor(partition, purge_floor) {
             return false;
         }
@@ -618,8 +619,8 @@ impl Worker<PurgeTaskState> for Repair {
                 .into_iter()
                 .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
 
-        // Each partition has two sweeps: one for deleted keys and one for expiring keys. Each sweep
-        // processes one page per iteration, so a backlog in one sweep does not delay the others.
+        // Each partition has two sweeps: one for deleted keys and one for expiring keys. A sweep
+        // processes at most one page per call, so a backlog in one sweep does not delay the others.
         let mut has_processed_page = false;
         for sweep in sweeps {
             sweep.include_rows_from(

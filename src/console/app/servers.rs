@@ -79,8 +79,8 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
         }
     }
 
-    // The API accepts a header name only together with a secret. If there is no secret, omit a
-    // header name that is unchanged or the default. Keep any other header name, so that the API
+    // The API accepts a header name only together with a secret. So without a secret, omit the name
+    // if it is unchanged or the default (`Authorization`). Pass on any other name, so that the API
     // rejects it and reports the missing secret.
     let header = header.filter(|header| {
         secret.is_some() || !(has_same_header || header.eq_ignore_ascii_case("authorization"))

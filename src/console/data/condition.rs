@@ -125,9 +125,8 @@ impl Condition {
     }
 
     /// Compares each value of the column with the condition's text, and returns whether `accepts`
-    /// is true for any result. A column can have several values, because the key may have
-    /// concurrent values (siblings), and each element of a JSON array counts separately. An index
-    /// treats columns the same way.
+    /// is true for any result. As in an index, a column can have several values: one per concurrent
+    /// value (sibling) of the key, and one per element of a JSON array.
     fn any_value_matches(&self, object: &Object, accepts: fn(Ordering) -> bool) -> bool {
         let now_ms = WallTime::now().as_millis();
         let matches = |json: &str| self.compare(json).is_some_and(accepts);

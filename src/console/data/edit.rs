@@ -58,8 +58,8 @@ pub struct Editor {
     pub key: Option<String>,
     pub text: String,
     pub content_type: String,
-    /// The time to live that the user entered. It starts when the form is saved. If it is empty,
-    /// the bucket's default applies.
+    /// The time to live that the user entered. The countdown starts when the form is saved. If the
+    /// field is empty, the bucket's default applies.
     pub ttl: String,
     /// The initial value of `ttl`: the remaining time to live, rounded. If the user leaves `ttl`
     /// unchanged, the value keeps its exact expiry time.
@@ -608,8 +608,9 @@ impl EditedKey {
         page::redirect_with_success(&self.url(), message_key)
     }
 
-    /// Shows `problem` beside the key's current values. The editor's `base` becomes the current
-    /// version, so a second save after a conflict overwrites those values.
+    /// Shows `problem` beside the key's current values. Sets the editor's `base` to the current
+    /// version, so that saving again after a conflict overwrites those values. If the key cannot be
+    /// read, shows `problem` without the values.
     async fn show_refusal(
         &self,
         node: &Node,

@@ -1,6 +1,6 @@
 //! Searches a bucket's values by column. A column is a field of the JSON values. The search tries
-//! the column's index first. If there is no index or no match in it, the search scans values for a
-//! limited time.
+//! the column's index first. It falls back to a time-limited scan of the values if no index is
+//! usable, or if a text index has no match.
 
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ pub async fn searchable_columns(node: &Node, bucket: &str) -> Result<Vec<Column>
             direction: ScanOrder::Forward,
         };
         // Ignore a failed read, because the columns are only suggestions. The page that manages the
-        // bucket's indexes shows them, and that page must load even without a read quorum.
+        // bucket's indexes calls this function, and must load even without a read quorum.
         if let Ok(sample_page) = node
             .kv
             .list_between(bucket, range, Bounds::default(), SAMPLE_VALUE_COUNT, true)
@@ -286,8 +286,9 @@ impl ValueSearch<'_> {
             .all(|condition| condition.is_met_by(object))
     }
 
-    /// Keeps the index matches that meet `self.conditions`, and reads more until the page is nearly
-    /// full. Filling the page completely would take many queries for the last few rows.
+    /// Keeps the index matches that meet `self.conditions`. Reads more matches until the page is
+    /// three quarters full, or reaches its size or time limit. Filling the page completely would
+    /// take many queries for the last few rows.
     async fn filter_index_matches(
         &self,
         node: &Node,

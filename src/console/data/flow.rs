@@ -13,7 +13,7 @@ pub struct DataFlows {
     /// The names of the sources that add keys to the bucket, without mirroring.
     pub sources: Vec<String>,
     pub sinks: Vec<String>,
-    /// Whether the bucket is replicated to another cluster (the second site).
+    /// Whether the bucket is replicated to a remote cluster.
     pub goes_to_second_site: bool,
     /// Whether the bucket holds the state of the deployed app's stateful objects. That state should
     /// be changed only through the objects' methods.

@@ -42,7 +42,7 @@ struct KeysPage {
     bucket: String,
     url: String,
     kind: Kind,
-    /// The bucket's sources (imports of external data) and sinks (outgoing change feeds).
+    /// The data flows into and out of the bucket, such as imports and outgoing change feeds.
     flow: DataFlows,
     /// The content of the search field: a key prefix, or a text to find in the values. Empty if it
     /// is not UTF-8.

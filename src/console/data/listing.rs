@@ -18,8 +18,8 @@ use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::error::NodeError;
 
-/// A newest-first search begins with a probe of this many rows. The probe shows whether the search
-/// can use an index.
+/// A newest-first search first runs a trial search (a probe) with this row limit. The probe shows
+/// whether the full search can use an index.
 const PROBE_ROWS: usize = 16;
 /// The bookkeeping fields that Ringfort stores with each stateful object of the deployed app. The
 /// table hides them, because their columns would push the app's fields off the screen.
@@ -205,9 +205,9 @@ impl ListOptions<'_> {
             {
                 return Ok(self.format_total(scope, &KeyScan::default()));
             }
-            // Stop counting at twice the estimated key count. Just after a restart, the estimate is
-            // 0 even for a large bucket, so the arm above does not skip the count. Without this
-            // limit, counting that bucket would delay the page.
+            // Stop counting at twice the estimated key count, in case the estimate is far too low.
+            // For example, it is 0 just after a restart. A large bucket is then mistaken for a
+            // small one, and counting its keys would delay the page.
             KeyScope::Prefix([]) => KeyScanBudget {
                 keys_max: KeyScanBudget::FOR_COUNTING
                     .keys_max
@@ -251,8 +251,9 @@ impl ListOptions<'_> {
             .await?;
         let table = self.build_table(entries, searched_column);
 
-        // The next page starts after the last row. Use the write time that the key scan saw,
-        // because the key may have been rewritten before its value was read.
+        // The next page starts after the last row. Take that row's write time from the key scan,
+        // which determined the order. The row itself may show a later time, if the key was
+        // rewritten between the scan and the read of its value.
         let last_listed_key = if table.rows.len() < scan.newest_keys.len() {
             scan.newest_keys.get(table.rows.len().saturating_sub(1))
         } else {

@@ -229,8 +229,8 @@ fn draft_preview(
         (PreviewMode::Formatted | PreviewMode::Text, None) => hex_dump(bytes, bytes_max),
         (PreviewMode::Text, Some(text)) => plain_text(text, bytes_max, None),
         (PreviewMode::Formatted, Some(text)) => match serde_json::from_str::<IgnoredAny>(text) {
-            // A lone JSON scalar needs no indentation. Show it as JSON only if the content type is
-            // JSON.
+            // Objects and arrays are always shown as JSON. A scalar such as `12` needs no
+            // indentation, so it is shown as JSON only if its content type says so.
             Ok(_) if is_json_type(content_type) || text.trim_start().starts_with(['{', '[']) => {
                 let (indented, is_complete) = indent_json(text, bytes_max);
                 text_preview(

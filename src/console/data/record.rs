@@ -332,8 +332,8 @@ pub async fn save_field(
     }
 
     let url = data::key_url(&bucket, "fields", key.as_bytes());
-    // Skip the write if the user did not change the input. The input of a long or multi-line value
-    // starts empty, so writing it would erase the value.
+    // Skip the write if the user did not change the input. For a long or multi-line value, the
+    // input starts empty, so saving the unchanged input would erase the value.
     if form
         .values("shown")
         .any(|initial_value| initial_value == form.text("value"))

@@ -1,7 +1,7 @@
-//! The pages of a register bucket. Each id in a register works like a lock: a program acquires the
-//! id, becomes its holder, and saves state under it. A save by a former holder is refused, but this
-//! "refused state" is retained for comparison. One page lists the ids with their holders. The other
-//! shows one id's current state beside its refused states.
+//! The pages of a register bucket. A register is a set of locks, each identified by an id. Only a
+//! lock's holder may save state under its id. A save by a former holder is refused, but its content
+//! (a refused state) is retained for comparison. One page lists the ids with their holders. The
+//! other page shows one id's current state beside its refused states.
 
 use askama::Template;
 use axum::extract::State;
@@ -272,7 +272,7 @@ pub async fn show_id(
 }
 
 /// Handles three `POST` actions on an id. [`RESTORE_PATH`] makes a refused state the current state.
-/// [`FREE_PATH`] releases the id from its holder. [`DISCARD_PATH`] deletes a refused state.
+/// [`FREE_PATH`] forcibly releases the id's lock. [`DISCARD_PATH`] deletes a refused state.
 pub async fn submit_action(
     State(node): State<Node>,
     context: RequestContext,

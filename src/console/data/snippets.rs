@@ -87,7 +87,7 @@ impl KeyUrl {
             host_and_port,
         } = self;
         let program = if self.is_short() {
-            // Replace `PLACEHOLDER_PATH` only in the text between the URLs. The real URL may itself
+            // Replace `PLACEHOLDER_PATH` before inserting the real URL. The real URL may itself
             // contain that path, and must not be rewritten.
             let text_between_urls: Vec<_> = program
                 .split(PLACEHOLDER_URL)

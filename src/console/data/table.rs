@@ -29,8 +29,8 @@ const NESTED_FIELDS_MAX: usize = 12;
 const FIELDS_MAX: usize = 4 * COLUMNS_MAX;
 const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024;
 const FIELD_NAME_BYTES_MAX: usize = 256;
-/// The maximum number of characters displayed for a field's value or name. The limit is doubled for
-/// a stored value that is not split into fields.
+/// The maximum number of characters displayed for a field's value or name. The limit is doubled if
+/// one cell shows the key's whole value.
 const CELL_CHARS_MAX: usize = 40;
 /// The estimated sizes of the markup of a row and of a cell.
 const ROW_MARKUP_BYTES: usize = 380;

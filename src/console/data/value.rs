@@ -80,7 +80,7 @@ pub struct KeyPage {
     delete_url: String,
     /// The names of the machines that store the key's replicas, separated by commas.
     owner_names: String,
-    /// The user who last wrote the key, if that write was made in the console.
+    /// The user who last wrote the key, or `None` if that write was not made in the console.
     edited_by: Option<String>,
     /// The URL of the page that shows each machine's replica of the key.
     replicas_url: String,

@@ -64,9 +64,9 @@ struct PartitionRow {
     /// entry is the owner's name and the age of the difference in seconds.
     differing_owners: Vec<(String, u64)>,
     key_count: u64,
-    /// The seconds since the local copy last matched another owner's copy. With several other
-    /// owners, this is the longest such time. `None` if there is no other owner, or if some copy
-    /// has never matched.
+    /// The seconds since the local copy last matched another owner's copy, taking the maximum over
+    /// all other owners. `None` if there is no other owner, or if some owner's copy has never
+    /// matched.
     last_match_age_s: Option<u64>,
 }
 

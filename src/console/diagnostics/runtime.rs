@@ -4,8 +4,9 @@
 //! restarts.
 //!
 //! `/members/{id}/inside` shows the process's resource use, the active configuration, and the state
-//! of the machine's *black box*. The black box holds the recent log and metrics, and peers store
-//! copies of it. If the machine is down, the page also shows its last minutes from those copies.
+//! of the machine's *black box*. Like a flight recorder, the black box holds the recent log and
+//! metrics. Peers store copies of it. If the machine is down, the page uses those copies to show
+//! the machine's last minutes.
 
 use std::sync::Arc;
 

@@ -294,7 +294,7 @@ pub fn entry_prose(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
-/// Returns the first entry's text from a search text that was copied from a table cell. A cell can
+/// Shortens a search text that was copied from a table cell to the cell's first entry. A cell can
 /// show two entries: an event and, after "Because:", its cause. A search for the whole cell would
 /// match neither entry.
 fn first_entry_text(cell_text: &str) -> &str {

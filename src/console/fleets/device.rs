@@ -1,9 +1,10 @@
 //! `/fleets/{name}/device`: one device with its presence (online status), latest values, jobs and
 //! app objects.
 //!
-//! A fleet has access patterns such as `readings/{id}/`. A *part* is the set of keys that one
-//! pattern grants to this device, such as `readings/d7/`. If a part cannot be read, the page shows
-//! an error for that part only. The rest of the page works, so an admin can still block the device.
+//! A fleet has access patterns such as `readings/{id}/`. Each pattern grants this device a set of
+//! keys, such as `readings/d7/`. Each such set is one part of the page (an entry of
+//! `device.parts`). If a part cannot be read, only that part shows an error, so an admin can still
+//! block the device.
 
 use askama::Template;
 use axum::extract::State;
@@ -35,8 +36,8 @@ use ringfort_runtime::join::join_all;
 
 const FLEET_PARAM: Param = Param::from_pattern("/fleets/{name}");
 
-/// The maximum number of values, jobs or departures (presence ids that went offline) shown per
-/// part. A link leads to the rest.
+/// The maximum number of rows per part, in each list of values, jobs or departures. A departure
+/// records that the device went offline. A link leads to the rest.
 const ROWS_MAX: usize = 10;
 /// The maximum total size of the value tables of all parts.
 const VALUE_TABLES_BYTES_MAX: usize = 48 * 1024;

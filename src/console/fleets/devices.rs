@@ -48,9 +48,9 @@ pub struct Sighting {
     pub standing: Standing,
     /// When the presence id came online. For a departed id, when it went offline.
     pub at: String,
-    /// The time to live of the presence record. A record expires unless it is renewed, so the last
-    /// report is at most this old. The page shows this upper bound, because only the machine that
-    /// holds the record knows the exact age.
+    /// The time to live of the presence record. A record expires unless a report renews it, so the
+    /// last report is at most this old. The page shows this upper bound, because only the machine
+    /// that holds the record knows the report's exact age.
     pub ttl: String,
 }
 

@@ -131,9 +131,9 @@ impl PageForm {
         })
     }
 
-    /// Whether the form has more than half of the submitted fields. It need not have all, because
-    /// an optional field may have disappeared since the user opened the form. An example is the
-    /// check box that removes a stored secret.
+    /// Whether the form has more than half of the submitted fields. Some fields may be missing,
+    /// because the page may have changed since the user opened it. For example, the check box that
+    /// removes a stored secret is shown only while a secret is stored.
     fn has_most_fields_of(&self, submitted: &Form) -> bool {
         let submitted_names: BTreeSet<_> = submitted
             .names()

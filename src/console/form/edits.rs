@@ -1,4 +1,5 @@
-//! Runs the submissions of each form one at a time, and recognises a form that is submitted twice.
+//! Uses locks to run the submissions of each form one at a time, and recognises a form that is
+//! submitted twice.
 //!
 //! The locks work only within this machine. Edits of the cluster's metadata are also ordered across
 //! machines, by the Raft group that stores the metadata. Some data has no conditional write, such

@@ -158,9 +158,9 @@ fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
     control.set_attr("placeholder", "Enter it again");
 }
 
-/// Finds the control that caused the problem. This is normally the field that the problem names. If
-/// the problem reports invalid input but names no visible field, returns the form's only visible
-/// control. If that form has several visible controls, returns its last file input, if any.
+/// Finds the control that caused the problem. This is normally the visible field that the problem
+/// names. If there is no such field and the problem reports invalid input, guesses: the form's only
+/// visible control or, among several, the last file input.
 fn offending_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
     let visible_controls: Vec<_> = form
         .controls

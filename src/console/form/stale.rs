@@ -2,11 +2,12 @@
 //! shown. Submitting such a form would undo that change.
 //!
 //! A form with the HTML attribute `data-edit` gets a hidden field that lists a digest of each
-//! displayed value. On submission, the form's page is rendered again. A value has changed if its
-//! new digest is not in that list.
+//! displayed value. On submission, the form's page is rendered again. If a newly rendered value's
+//! digest is not in the submitted list, the stored value has changed.
 //!
-//! Another change can still arrive after this check. The Raft group that stores the metadata
-//! detects that conflict, because the edit is a conditional write: see `Caller::based_on`.
+//! Another change can still arrive between this check and the write. To detect that conflict, edits
+//! of the cluster's metadata are conditional writes, which the Raft group checks: see
+//! `Caller::based_on`.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -14,8 +14,8 @@ use ringfort_node::Node;
 
 pub use ringfort_admin::access::session::sign_on::CALLBACK_PATH;
 
-/// The size limit of `next`, the path to open after the sign-in. The path is stored in a cookie,
-/// and browsers drop cookies larger than 4 KiB.
+/// The size limit of the query parameter `next`, the path to open after the sign-in. The path is
+/// stored in a cookie, and browsers drop cookies larger than 4 KiB.
 const NEXT_PATH_BYTES_MAX: usize = 2048;
 
 /// Returns the base URL that the browser used to reach this console. An attacker gains nothing by

@@ -88,8 +88,8 @@ impl Workload {
         }
         traffic_rows.retain(|row| row.total.calls > 0.0);
 
-        // Count the app's client requests and its background runs. Counting request handler runs
-        // instead of requests would miss refused requests, which never reach a handler.
+        // Count the app's client requests and its background runs. A refused request never reaches
+        // the app's handler, so counting the handler's runs would miss it.
         let belongs_to_app =
             |series: &Series| kind_of_request(series) == Some("App") || is_background_run(series);
         let app = node

@@ -1,8 +1,8 @@
 //! Draws the ring (the assignment of partitions to machines) as 256 partitions around a circle.
 //! Three concentric bands show each partition's first three owners. A fourth band, outside these
 //! three, marks the partitions that need attention. Each machine has its own colour, and is hatched
-//! while it is down. Partitions with the same owners are drawn side by side, because numeric order
-//! would produce thin stripes.
+//! while it is down. Partitions with the same owners are drawn side by side, because ordering them
+//! by id would break each colour into thin stripes.
 //!
 //! All of a machine's arcs in one band are drawn as a single dashed SVG circle. The circle's
 //! `pathLength` is 256, so one unit of dash length is one partition.
@@ -234,9 +234,10 @@ fn start_degrees(position: usize) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Builds a `stroke-dasharray` with one dash for each run of consecutive positions. The result has
-/// an even number of dash and gap lengths, because SVG repeats an odd-length list. The lengths add
-/// up to 256, so the pattern covers the circle exactly once. `positions` must be sorted.
+/// Builds a `stroke-dasharray` with one dash for each run of consecutive positions. The result
+/// alternates dash and gap lengths, and ends with a gap: SVG would repeat a list of odd length with
+/// dashes and gaps swapped. The lengths add up to 256, so the pattern covers the circle exactly
+/// once. `positions` must be sorted.
 fn dash_array(positions: &[usize]) -> String {
     let mut text = String::new();
     let mut previous_end = 0;

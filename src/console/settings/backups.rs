@@ -43,8 +43,8 @@ pub(super) struct BackupsPage {
     /// Whether the cluster has a recent backup.
     coverage: CoverageView,
     has_restore_result: bool,
-    /// The backup from which this cluster was restored, if that backup came from another cluster.
-    /// The field is cleared when an admin promotes this cluster to replace the original one.
+    /// Set if this cluster was restored from another cluster's backup. It is cleared when an admin
+    /// promotes this cluster to replace the original one.
     restored_copy: Option<RestoredCopy>,
 }
 

@@ -31,8 +31,8 @@ use ringfort_runtime::settings::shared::SettingView;
 const GROUP_PARAM: Param = Param::from_pattern(SAVE_PATH);
 
 pub const SAVE_PATH: &str = "/settings/shared/{group}";
-/// The size limit of a submitted settings form. The factor 4 allows 3 × `VALUE_BYTES_MAX` for one
-/// long value, which percent-encoding can triple, and 1 × for the form's short values.
+/// The size limit of a submitted settings form. One long value can take 3 × `VALUE_BYTES_MAX` after
+/// percent-encoding. The remaining quarter is for the form's short values.
 pub const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// The settings forms that appear on one page.
@@ -120,8 +120,8 @@ impl SettingsForms {
             .collect()
     }
 
-    /// Whether a group's form starts expanded. This happens only if the form is alone on its page.
-    /// Such a form is expanded if none of its settings has a value, or if a test has just failed.
+    /// Whether a group's form starts expanded. The form must be the only one on its page. In
+    /// addition, either all its settings must be unset, or a test must have just failed.
     fn is_form_open(&self, group: &GroupLabel) -> bool {
         let is_unset = self
             .settings_in_group(group)

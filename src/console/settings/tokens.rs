@@ -51,9 +51,8 @@ struct TokensPage {
     /// An example command that uses the new token.
     example_command: String,
     buckets: Vec<String>,
-    /// Warnings about the new token's restrictions. A token can be restricted to a list of
-    /// resources, such as buckets. Each warning names a listed resource that the token still cannot
-    /// access.
+    /// Warnings about the list of resources, such as buckets, to which the new token is limited.
+    /// Each warning names a resource that the token cannot access, although it is listed.
     warnings: Vec<String>,
 }
 

@@ -169,8 +169,8 @@ pub async fn change_scopes(
     let user = find_user(&node, &uri)?;
     let scopes = settings::parse_scopes(&form)?;
 
-    // Save the user's groups before the scopes. If an admin is removing their own admin scope, they
-    // lose the right to save the groups once the scopes are saved.
+    // Save the user's groups before the scopes. An admin may be removing their own admin scope, and
+    // could not save the groups afterwards.
     if let Some(groups_text) = form.values("groups").next() {
         let groups = groups_text
             .split(',')

@@ -3,10 +3,12 @@
 //! and indexes for different entries. Raft compares entries only by term and index, so it does not
 //! notice. See `proto::control::history`.
 //!
-//! Before its first command, each leader begins a branch: a run of entries that is identified by a
-//! random id. A log summary lists the branches of a log. A follower checks the leader's log summary
-//! before it accepts entries: the leader must have every entry that the follower has applied. A
-//! node without a leader compares log summaries with its peers.
+//! To make divergence visible, each leader logs a random id before its first command. The entries
+//! from there to the next such id form a *branch*. A *log summary* lists the branches of a log.
+//!
+//! A follower accepts a leader's entries only if the leader's log summary covers every entry that
+//! the follower has applied. A node without a leader compares its log summary with those of its
+//! peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -130,8 +132,9 @@ impl Inner {
             .is_some_and(|local_ballot| Vote::from(local_ballot) > Vote::from(ballot))
     }
 
-    /// Accepts a leader if its log contains every entry that this node has applied. If it does not,
-    /// records a divergence.
+    /// Accepts a leader if its log contains every entry that this node has applied, or if a
+    /// disaster recovery has chosen its log. Records a divergence for any other leader. A former
+    /// leader is ignored.
     pub(super) fn handle_log_summary(
         &self,
         ballot: Ballot,

@@ -69,9 +69,10 @@ fn unable_response(reason: impl ToString) -> Response {
 }
 
 /// Whether `command` reports on a node other than the sender `from`. A node may report only on
-/// itself, for example its addresses or a data loss. An operator may act for any node, so a command
-/// that is wrapped as an operator's action is exempt. `ClusterChange::ReportProgress` is never
-/// exempt.
+/// itself, for example its own addresses or data loss.
+///
+/// An operator may act for any node. So this returns false for a report that is wrapped in an
+/// operator's command, except for `ClusterChange::ReportProgress`.
 fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     if let Command::IfUnchanged { command, .. } = command {
         return is_report_for_another_node(command, from);
@@ -275,9 +276,9 @@ impl Inner {
     }
 
     fn handle_leader_contact(&self) -> Response {
-        // Respond with the commit index, and the time since a majority last confirmed this leader
-        // (the contact age). Read the index first: the confirmation does not cover entries that
-        // commit after the age was measured.
+        // Respond with the commit index and the contact age: the time since a majority last
+        // confirmed this leader. Read the index before the age, so that the index includes no entry
+        // that was committed after the age was measured.
         let commit_end_index = index_after(self.log.last_committed());
 
         if self.leader_ballot().is_some()

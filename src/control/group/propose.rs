@@ -1,7 +1,7 @@
 //! Proposes commands to the Raft group. A command is sent to the leader, which accepts it at most
-//! once. The leader validates the command against the committed state, and logs it only if it
-//! changes something. The proposing node applies the change before it returns the result to the
-//! caller.
+//! once. The leader validates the command against the committed state, and logs the command only if
+//! it changes that state. The proposing node waits until it has applied the change, and then
+//! returns the result to the caller.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -226,10 +226,11 @@ impl Inner {
     /// Locks the resource that `command` changes, or returns `None` at the deadline.
     ///
     /// A conditional command applies only if its resource has not changed since the caller read it.
-    /// Such a command takes the lock exclusively, so that the leader can evaluate the condition
-    /// before logging. A command that has lost a race is therefore never logged. The repair of a
-    /// damaged log cannot evaluate conditions after a lost entry, so it relies on every logged
-    /// command having met its condition.
+    /// Such a command takes the lock exclusively, so that the condition cannot change between the
+    /// leader's check and the commit. Every logged command has therefore met its condition.
+    ///
+    /// The repair of a damaged log relies on this guarantee. After a lost entry, the repair no
+    /// longer knows the exact state, so it cannot evaluate the conditions of later commands.
     async fn lock_resource(
         &self,
         command: &Command,

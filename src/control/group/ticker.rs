@@ -138,8 +138,8 @@ impl Ticker {
             );
         }
 
-        // Use the longer tick interval only if the leader's lease outlasts it, so that no election
-        // is delayed.
+        // Use `IDLE_TICK_INTERVAL` only if the leader will still count as live at the end of that
+        // interval, so that the longer sleep delays no election.
         let is_idle = leader.is_some()
             && group.vote_guard().may_vote()
             && *members != Members::with_sole_voter(group.local_id.0)
@@ -240,9 +240,9 @@ async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
     }
 }
 
-/// Requests the time since a majority last confirmed the leader, and records when that confirmation
-/// happened. The reported age is subtracted from the request's send time, so the recorded time is
-/// never later than the real one.
+/// Asks the leader how long ago a majority last confirmed its leadership, and records that moment
+/// as a contact with the leader. The moment is computed as the request's send time minus the
+/// reported age, so it is never later than the real one.
 async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
     let sent_at = time::mono();
     let response = group
@@ -274,9 +274,9 @@ async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
         .unconfirmed
         .is_none_or(|(_, required_index)| required_index <= applied_end_index)
     {
-        // The previous unconfirmed contact, if any, can now be confirmed, so the new contact takes
-        // its place. If every response replaced the unconfirmed contact, a node that always lags
-        // slightly would never confirm any contact.
+        // Confirm the previous contact, if any, because its entries are now applied. Only then
+        // store the new contact as unconfirmed. If every response overwrote the unconfirmed
+        // contact, a node that always lags slightly would never confirm one.
         let previous_contact_at = contact
             .unconfirmed
             .map(|(previous_contact_at, _)| previous_contact_at);

@@ -43,8 +43,8 @@ impl Group {
         statuses.values().map(|status| status.term + 1).max()
     }
 
-    /// Returns the voters, except this node, as listed by the peer with the newest log. Returns
-    /// `None` if no responding peer has a newer log than this node.
+    /// Returns the other voters, according to the peer with the newest log. Returns `None` if no
+    /// responding peer has a newer log than this node.
     pub async fn voters_from_newer_peer(&self, timeout: Duration) -> Option<BTreeSet<NodeId>> {
         let (voters, statuses) = self.poll_voters(timeout).await;
         let has_newer_peer = statuses
@@ -104,10 +104,12 @@ impl Inner {
         }
     }
 
-    /// While this node catches up, returns a vote (ballot) in the safe term: the first term in
-    /// which this node cannot have voted before it lost its data. The node reports this vote to any
-    /// leader of an earlier term, which makes that leader step down. Such a leader must be
-    /// replaced, because this node may have cast a vote in its term and forgotten it.
+    /// Returns a vote (ballot) that makes outdated leaders step down, or `None` unless this node is
+    /// catching up. The vote is in the safe term: the first term in which this node cannot have
+    /// voted before it lost its data.
+    ///
+    /// The node reports this vote to any leader of an earlier term. Such a leader must be replaced,
+    /// because this node may have cast a vote in that leader's term and forgotten it.
     pub(super) fn fencing_ballot(&self) -> Option<Ballot> {
         match self.vote_guard() {
             VoteGuard::CatchingUp { safe_term } => Some(Ballot {

@@ -36,8 +36,8 @@ use ringfort_base::limits::CONTROL_HEARTBEAT_INTERVAL;
 use ringfort_base::time;
 
 /// The timeout of an append is three round trips, clamped to these bounds. A heartbeat always uses
-/// the maximum. Heartbeats measure the round-trip time, so they must succeed even if the last
-/// measurement is too low.
+/// the maximum, because heartbeats measure the round-trip time. If their timeout were based on a
+/// measurement that is too low, they would fail and never correct it.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// The minimum timeout for sending the leader's log summary, which the peer checks for diverged
@@ -51,7 +51,8 @@ pub struct Network(pub Arc<RaftClient>);
 pub struct PeerConnection {
     peer_id: u64,
     client: Arc<RaftClient>,
-    /// The last append that had entries. It is retained until openraft has received the response.
+    /// The append with entries whose response openraft has not received yet. Heartbeats are not
+    /// stored here.
     pending_append: Option<PendingAppend>,
     /// A peer's vote that supersedes this leader, taken from an append response. openraft may have
     /// stopped waiting for that response, so the next call reports the vote.
@@ -101,9 +102,9 @@ impl RaftClient {
 
         let response = self.send(to, request, timeout).await?;
         if response == Response::NeedsIntroduction {
-            // The peer wants the log summary. The peer may have restarted and forgotten its earlier
-            // check. Or this node skipped the check, because it does not know yet that the peer was
-            // upgraded.
+            // The peer wants the log summary, for one of two reasons. The peer has restarted and
+            // forgotten that it verified the summary. Or this node did not send the summary,
+            // because it does not know yet that the peer supports format level 4.
             *self.peer(to).log_verified_ballot.lock().await = None;
             self.ensure_log_verified(to, ballot).await?;
         }

@@ -143,8 +143,10 @@ impl LogCache {
     }
 
     /// Checks the log after a replay. Fails with `Corrupt` if entries are missing between the
-    /// snapshot and the log. A log that ends before the snapshot's last entry is left unchanged.
-    /// openraft then purges that log, which writes a `PurgeCheckpoint` record.
+    /// snapshot and the start of the log.
+    ///
+    /// A log that ends before the snapshot's last entry is valid, and is left unchanged. openraft
+    /// purges it later, and that purge writes the `PurgeCheckpoint` record.
     pub fn finish_replay(&mut self) -> Result<(), JournalError> {
         if index_after(self.last_purged) > index_after(self.last_in_snapshot) {
             let last_purged_index = index_after(self.last_purged) - 1;
@@ -308,10 +310,12 @@ impl LogCache {
         self.memberships = self.memberships.split_off(&(last_index + 1));
     }
 
-    /// Computes the journal position at which a replay must start after a purge, and forgets the
-    /// groups before it. The only element of `purge_sequences` is the sequence number of the
-    /// purge's `PurgeCheckpoint` record. Returns `None` if the position is unknown or is the start
-    /// of the journal.
+    /// Returns the journal position at which a replay must start after a purge, and forgets the
+    /// groups before that position. Returns `None` if the position is unknown or is the start of
+    /// the journal.
+    ///
+    /// `purge_sequences` has one element: the sequence number of the purge's `PurgeCheckpoint`
+    /// record.
     pub fn advance_replay_start(&mut self, purge_sequences: &[Sequence]) -> Option<Position> {
         // A replay needs both the `PurgeCheckpoint` record and the oldest retained entry.
         let purge_group_start =

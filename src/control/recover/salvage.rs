@@ -2,10 +2,12 @@
 //! separately stored [copy] of the control state, and the intact record groups in the log's
 //! journal. A record group is the set of records that one disk sync wrote.
 //!
-//! A node with peers (called a member here) retains only the entries that are certainly committed.
-//! The leader resends the rest, and the member does not vote until it has caught up. Nothing is
-//! lost, so a member repairs itself when it starts. A single node applies every readable entry, but
-//! only after an operator has accepted the loss.
+//! A member of a multi-node cluster retains only the entries that are certainly committed. The
+//! leader resends the rest, and the member does not vote until it has caught up. Nothing is lost,
+//! so the member repairs itself when it starts.
+//!
+//! A single node has no peer that could resend entries. Its repair applies every readable entry,
+//! and runs only after an operator has accepted the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -154,9 +156,9 @@ impl DamagedDirectory {
                     continue;
                 };
 
-                // A purge checkpoint is written when old entries are purged. It counts as a gap,
-                // because the purge may have followed the installation of a leader's snapshot. The
-                // entries before the checkpoint may then differ from the committed ones.
+                // Count a purge checkpoint (the record of a purge of old entries) as a gap too. The
+                // purge may have followed the installation of a leader's snapshot. That snapshot
+                // replaced the earlier entries, which may never have been committed.
                 if matches!(record, RaftRecord::PurgeCheckpoint(_)) {
                     gaps_before += 1;
                 }
@@ -188,10 +190,10 @@ impl DamagedDirectory {
             RaftRecord::Committed(id) => {
                 self.last_committed = self.last_committed.max(Some(id));
 
-                // Mark the entries up to `id` as committed. An entry before a gap is uncertain,
-                // because a lost record may have replaced it. Such an entry is marked only if it
-                // has the same term and leader as `id`, because a leader never replaces its own
-                // entries.
+                // Mark the entries up to `id` as committed. But if there is a gap between an entry
+                // and this record, a lost record may have replaced the entry. Mark such an entry
+                // only if it has the same term and leader as `id`, because a leader never replaces
+                // its own entries.
                 for (_, salvaged_entry) in self.entries.range_mut(..=id.index).rev() {
                     if salvaged_entry.is_committed {
                         break;
@@ -255,9 +257,10 @@ impl DamagedDirectory {
             };
         }
 
-        // The salvaged membership may list this node as the only voter. The node would then become
-        // the leader at once, although it lacks entries that its peers have. Start it as a learner
-        // (non-voting member) instead.
+        // The salvaged membership may date from before the peers joined, and list this node as the
+        // only voter. The node would then become the leader at once, although it lacks entries that
+        // its peers have. So make the peers the voters, and this node a learner (non-voting
+        // member).
         if start_snapshot.membership.members.is_sole_voter(local_node) {
             let voters = vec![peers.iter().map(|node| node.0).collect()];
             start_snapshot.membership.members = Members {
@@ -296,8 +299,9 @@ impl DamagedDirectory {
         read_evidence: &EvidenceReader<'_>,
     ) -> Result<Vec<String>, JournalError> {
         // Read the last version of the layout (the assignment of partitions to nodes) that this
-        // node adopted. Ignore damage to `journal/marks`: `ringfort doctor` reports it in its next
-        // step. The version is needed only if the copy of the control state is missing.
+        // node adopted. If `journal/marks` is damaged, use 0. The version matters only if the copy
+        // of the control state is missing, and `ringfort doctor` reports the damage in its next
+        // step.
         let adopted_layout_version = MarksFile::open(&self.journal_dir())
             .map_or(0, |marks| marks.read(|marks| marks.adopted_layout_version));
         let mut repair = SingleNodeRepair {
@@ -541,18 +545,19 @@ impl SingleNodeRepair {
     }
 }
 
-/// Defines a bucket under a new name for each orphan. An orphan is stored data whose bucket
-/// definition is lost: its bucket number is in `skipped_numbers`. Returns a description of each
-/// loss.
+/// Recreates each bucket whose definition is lost but whose data is still stored (an orphan). The
+/// number of such a bucket is in `skipped_numbers`. Its name is lost too, so it gets a new one.
+/// Returns a description of each loss.
 fn adopt_orphaned_buckets(
     state: &mut State,
     stored_buckets: &StoredBuckets,
     skipped_numbers: Range<u32>,
 ) -> Vec<String> {
-    // The repair assigned a new id to each bucket that was created after the gap. Such a bucket is
-    // now empty, because its data is stored under the old id. Find these buckets by their new ids.
-    // Looking for new names would miss some, because a restore into an existing bucket also assigns
-    // a new id.
+    // Report the buckets that were created after the gap. The repair gave them new ids, so they are
+    // now empty: their data is stored under the old ids.
+    //
+    // Identify these buckets by id, not by name. A restore into an existing bucket keeps the name,
+    // but also assigns a new id.
     let recreated_buckets = state
         .user_buckets()
         .filter(|(_, bucket)| sequence_number_of(bucket.id) >= skipped_numbers.end);

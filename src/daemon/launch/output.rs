@@ -1,6 +1,7 @@
-//! The launcher starts a release as a child process, and keeps the last lines of the child's
-//! standard error. Normally that child, the supervisor, writes the crash reports. If the supervisor
-//! itself crashes, the launcher writes the report, with these lines as the only log.
+//! Keeps the last lines of a supervisor's standard error, for a crash report. The launcher (the
+//! node's first process) starts each release's supervisor as a child process. Normally the
+//! supervisor writes the crash reports. If the supervisor itself crashes, the launcher writes the
+//! report, with these lines as the only log.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};

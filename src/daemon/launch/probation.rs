@@ -1,7 +1,7 @@
 //! Probation is a series of health checks after a new release's first start. The checks act as a
 //! client on the node's local Unix socket. The release must respond, be ready, reach the cluster's
-//! Raft group, serve reads and stay within an error limit. It may use at most twice the memory of
-//! the previous release, plus a margin.
+//! Raft group, serve reads and keep its rate of 5xx responses low. It may use at most twice the
+//! memory of the previous release, plus a margin.
 
 use std::time::Duration;
 

@@ -3,10 +3,10 @@
 //! to date. It works even if the service cannot overwrite the originally installed program, for
 //! example in a container.
 //!
-//! An upgrade stores each release in a slot, a directory under the data directory. A command is
-//! delegated to a slot's program only if the user who runs the command owns the slots. If another
-//! user owns them, root gets the new CLI commands only when the installed program is replaced
-//! (`cli::install::replace`).
+//! An upgrade stores each release in a slot, a directory under the data directory. The installed
+//! program delegates a CLI command to the program in a slot, but only if the user who runs the
+//! command owns the slots. Any other user, including root, gets the new CLI commands only once the
+//! installed program itself is replaced (`cli::install::replace`).
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -107,8 +107,9 @@ pub fn exec_newer_release(arguments: &[OsString]) {
         return;
     }
 
-    // The takeover record is a file that names the launcher's release. `become_launcher` writes
-    // this record, so a second `ringfort run` must not call it while the service is running.
+    // Become the launcher only if the service is not running. `become_launcher` overwrites the
+    // takeover record, the file that names the launcher's release. A second `ringfort run` must not
+    // change the record of the running service.
     let is_service_running =
         || matches!(data_dir::lock(&data_dir), Err(DataDirError::InUse { .. }));
     let is_run_command = arguments.first().is_some_and(|command| command == "run");
@@ -209,8 +210,8 @@ pub fn become_launcher(
     error
 }
 
-/// Removes the takeover record, the file that names the launcher's release, unless that release is
-/// this program's.
+/// Removes the takeover record (the file that names the launcher's release) if it names a release
+/// other than this program's.
 pub fn remove_stale_record(data_dir: &Path) {
     if Takeover::read(data_dir).is_some_and(|takeover| takeover.release != release::own())
         && let Err(error) = Takeover::remove(data_dir)
@@ -219,8 +220,8 @@ pub fn remove_stale_record(data_dir: &Path) {
     }
 }
 
-/// Returns the path of the installed program. That is this program's own path, unless this program
-/// runs from a slot.
+/// Returns the path of the installed program. If this program runs from a slot, the path comes from
+/// `previous_takeover`. Otherwise it is this program's own path.
 fn installed_program_path(
     data_dir: &Path,
     previous_takeover: Option<&Takeover>,

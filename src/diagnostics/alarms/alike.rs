@@ -1,7 +1,7 @@
 //! Handles alarms that several machines raise at once. Some kinds of alarm usually have one
 //! external cause, such as a wrong token. These are merged into a single alarm. Other alarms, such
-//! as a slow disk, stay separate. If all machines raise such an alarm, it gets a note that suggests
-//! a shared cause, which is then likelier than independent failures.
+//! as a slow disk, stay separate. If every machine raises one of these, a shared cause is likelier
+//! than independent failures, so each alarm gets a note that says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -85,10 +85,10 @@ impl Alarms {
         }
     }
 
-    /// Like [`Self::merge_shared_alarms`], for the alarms collected from all nodes. Two alarms are
-    /// merged if they have the same code, and that code usually has one cause on all machines
-    /// ([`Code::has_common_cause`]). They stay separate if [`is_same_cause`] finds that their
-    /// causes differ, for example because they name different tokens or buckets.
+    /// Like [`Self::merge_shared_alarms`], for the alarms collected from all nodes. Only alarms
+    /// whose code usually has one cause on all machines ([`Code::has_common_cause`]) are merged.
+    /// Two alarms with such a code still stay separate if [`is_same_cause`] finds different causes,
+    /// for example different tokens or buckets.
     pub(super) fn merge_collected_shared_alarms(&self, all_alarms: &mut AllAlarms) {
         let is_mergeable = |alarm: &AlarmDocument| {
             alarm.node.is_some()
@@ -190,8 +190,8 @@ fn cluster_wide_note(machine_count: usize) -> String {
     )
 }
 
-/// Returns the alarm codes that all of `member_ids` report about themselves, if that suggests
-/// shared infrastructure as the cause.
+/// Returns the alarm codes that every node in `member_ids` reports about itself. Includes only
+/// codes that could indicate a fault in shared infrastructure.
 fn cluster_wide_codes<'c>(
     member_ids: &BTreeSet<NodeId>,
     self_reported_codes: impl Iterator<Item = (&'c str, NodeId)>,

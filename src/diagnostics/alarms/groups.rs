@@ -88,7 +88,7 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
                 .as_ref()
                 .filter(|caller_resource| caller_resource.kind == ResourceKind::Fleet)
         {
-            // Record a fleet that has been removed with an empty name.
+            // If the fleet no longer exists, record an empty name.
             let fleet_name = if state.sections.fleets.contains_key(&fleet.name) {
                 &fleet.name
             } else {

@@ -55,9 +55,11 @@ pub(super) fn down_findings(
         return vec![Finding::new(Code::MemberDown, subject, cause, advice)];
     }
 
+    // `Leaving` means that the node announced a stop or restart. If an exit is reported too, the
+    // node may have failed during that restart, so it counts as down.
     let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
-    // A different or untrusted node may respond at the member's address. Report this identity
-    // failure whenever the member is not alive, regardless of `peer.reason`.
+    // A different or untrusted node may respond at the member's address. That is reported whenever
+    // the member is not alive, even if its status is `Leaving` and would raise no alarm otherwise.
     let identity_failure = connect_failure.clone().filter(|connect_failure| {
         matches!(
             connect_failure.kind,

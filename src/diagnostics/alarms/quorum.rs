@@ -220,9 +220,9 @@ fn replica_finding(state: &State, reachable_nodes: &BTreeSet<NodeId>) -> Option<
         return Some(Finding::of_cluster(Code::NoQuorum, cause, advice));
     }
 
-    // Warn that one more failure would break a quorum, unless this is true even with all nodes up.
-    // Such a cluster is configured without redundancy, which the console's status badge already
-    // shows.
+    // Warn if one more failure would break a quorum. Skip the warning if the cluster tolerates no
+    // failure even with all nodes up. It is then configured without redundancy, which the console's
+    // status badge already shows.
     let all_members = state.members.keys().copied().collect();
     if tolerated_failures == Some(0)
         && failure_margin(state, &all_members)

@@ -1,6 +1,6 @@
-//! Raises an alarm when many requests from devices (clients) are refused. Usually another alarm
-//! names the cause, but not always. This alarm therefore names the error code and the affected
-//! clients. Its text never quotes a request.
+//! Raises an alarm when many requests from devices (clients) are refused. Another alarm usually
+//! explains the cause. Because that is not guaranteed, this alarm names the error code and the
+//! affected clients. Its text never quotes a request.
 
 use super::groups;
 use crate::alarms::Alarms;
@@ -74,7 +74,8 @@ fn refusal_reason(refused_share: &RefusedShare, state: &State) -> Option<String>
 }
 
 /// Returns the name of the requested bucket, if that bucket has been removed. Returns `None` for a
-/// bucket that never existed. The [`groups`] module describes such requests if they recur.
+/// bucket that never existed. If requests for such a bucket recur, the [`groups`] module describes
+/// them.
 fn removed_bucket<'m>(refused_share: &'m RefusedShare, state: &State) -> Option<&'m str> {
     refused_share
         .code_stats

@@ -1,5 +1,5 @@
-//! Raises an alarm if two machines run with the same node id ("twins"). The alarm includes their
-//! addresses, if known.
+//! Raises an alarm if two machines run with the same node id (`Code::Twin`). The alarm includes
+//! their addresses, if known.
 
 use crate::alarms::Alarms;
 use ringfort_net::peer::twins::DuplicateNode;

@@ -37,8 +37,8 @@ pub struct StoredBox {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "BoxKept")]
 pub struct StoredBoxView {
-    /// The other node. In the list `kept_by`, it stores the copy. In the list `keeps`, it wrote the
-    /// logs.
+    /// In the list `kept_by`, the node that stores the copy. In the list `keeps`, the node that
+    /// wrote the logs.
     pub node: NodeId,
     /// The name of `node`.
     pub name: String,

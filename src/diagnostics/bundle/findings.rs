@@ -79,8 +79,8 @@ pub struct Findings {
     pub current: Vec<Finding>,
     /// Changes that raise no alarm and may be intended, such as a sustained rise in a request rate.
     pub trends: Vec<Finding>,
-    /// Work that is waiting: versions of the customer's documents that take effect later, and any
-    /// task, import source or sink that is paused.
+    /// Staged versions of stored data, which take effect later, and paused tasks, import sources
+    /// and sinks.
     pub pending: Vec<String>,
     /// The latest changes to data or settings, newest first. Excludes those in `removals`.
     pub latest_changes: Vec<String>,
@@ -204,9 +204,8 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .copied()
         .filter(|alarm| causing_alarm(&alarms, alarm).is_none())
     {
-        // Some alarms, such as those about a wrong token, usually have one cause on all machines.
-        // They were already merged when they were collected from the nodes, so do not group them
-        // again.
+        // Do not group alarms that usually share one cause across the cluster, such as an invalid
+        // access token. They were already deduplicated when they were collected from the nodes.
         let has_common_cause =
             Code::from_name(&text_at(root, "/code")).is_some_and(Code::has_common_cause);
         let is_same_problem = |other: &&Value| {
@@ -388,8 +387,8 @@ fn describe_log_flood(documents: &Documents, alarm: &Value) -> Option<String> {
     ))
 }
 
-/// Reports each machine with a low CPU limit, unless it already has the CPU starvation alarm
-/// `starved`.
+/// Reports each machine with a low CPU limit. Skips machines that already have the alarm `starved`
+/// (CPU starvation).
 fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     let alarms = document_items(documents, "alarms", "/alarms");
 
@@ -649,8 +648,8 @@ fn crash_finding(crash: &Value, occurrence_count: u64) -> Finding {
     }
 }
 
-/// The top frames of the crashed thread's stack, skipping frames of the panic machinery, locks and
-/// the C library.
+/// The top frames of the crashed thread. After a signal or a hang, they start at the first Ringfort
+/// frame, if there is one. After a panic, they start at the first frame after the panic machinery.
 fn relevant_frames(crash: &Value) -> Vec<String> {
     let lines = Vec::from_iter(
         items_at(crash, "/backtrace")
@@ -691,8 +690,9 @@ fn describe_memory(document: &Value, used_pointer: &str, free_pointer: &str) -> 
     ))
 }
 
-/// Reports lost data and removed machines. The cluster recovers from both in seconds, but they are
-/// still reported because their cause may persist.
+/// Reports three kinds of past events: replicas lost from a disk, files that a machine repaired
+/// locally, and removed machines. The cluster recovers from these by itself, but their cause may
+/// persist.
 fn loss_findings(documents: &Documents) -> Vec<Finding> {
     let data_losses = timeline_entries(documents, "recovery_begun")
         .take(PAST_EVENTS_MAX)
@@ -750,8 +750,9 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
         .collect()
 }
 
-/// The last cleared alarm for each code and machine. Omits alarms that merely result from a machine
-/// being down.
+/// The latest cleared alarm for each code and machine. Always omits `quorum_at_risk` and
+/// `voter_lost`, which merely result from a machine being down. Omits `member_down` if
+/// `member_vanished` was cleared for the same machine.
 fn cleared_alarms(documents: &Documents) -> Vec<String> {
     let alarm_key = |entry: &Value| (text_at(entry, "/code"), number_at(entry, "/node"));
     let vanished_keys = timeline_entries(documents, "alarm_cleared")

@@ -1,5 +1,5 @@
-//! Records in the audit log who created, downloaded or sent each diagnostics bundle, and when. Each
-//! such operation is called a step. Bundles are often created while the cluster has no Raft
+//! Records each operation on a diagnostics bundle (a `BundleStep`) in the audit log: who created,
+//! downloaded or sent the bundle, and when. Bundles are often created while the cluster has no Raft
 //! majority and cannot write the audit log. The machine then records the step in a local file, and
 //! moves it to the audit log later.
 
@@ -151,9 +151,9 @@ impl Bundles {
             let _guard = this.history_lock.lock();
             let path = this.disk.dir().join(UNAUDITED_STEPS_FILE);
 
-            // Clear the flag first, so that it stays false if rewriting the file fails. The file
-            // then still contains `audited_step`, and a true flag would cause that step to be
-            // written to the audit log again and again.
+            // Clear the flag first, so that it stays false if rewriting the file fails. After such
+            // a failure the file still contains `audited_step`. If the flag were true, that step
+            // would be written to the audit log again and again.
             this.may_have_unaudited_steps
                 .store(false, Ordering::Relaxed);
             let mut steps = read_steps(&path).map_err(NodeError::io(task_description))?;

@@ -203,10 +203,10 @@ impl NameRedactor {
     }
 }
 
-/// Whether the word between `before` and `after` is an ordinary word, and not a name. The word is
-/// both a customer's name and one of [`COMMON_WORDS`], like a bucket named `backup`. Ringfort's
-/// messages contain a name only in quotes, as a whole value, within a path or a command, or as the
-/// author of an action (`anna: signs in`).
+/// Decides whether a word is used as an ordinary word or as a name. Call it for a customer's name
+/// that is also in [`COMMON_WORDS`], such as a bucket named `backup`. `before` and `after` are the
+/// text around the word. In Ringfort's messages, a name appears only in quotes, as a whole value,
+/// within a path or a command, or as the author of an action (`anna: signs in`).
 fn is_ordinary_word(before: &str, after: &str) -> bool {
     if ["ringfort ", "ringfort::", "--", "/v1/"]
         .iter()
@@ -326,8 +326,8 @@ impl Pseudonyms {
         self.redact_addresses(&redacted)
     }
 
-    /// Hides each backquoted name that follows one of [`NAME_PREFIXES`], even if the name is no
-    /// longer in use.
+    /// Hides each name in backticks that follows one of [`NAME_PREFIXES`], even if the name is not
+    /// in `known_names`.
     fn redact_quoted_names(&mut self, mut text: String) -> String {
         for prefix in NAME_PREFIXES {
             let mut search_from = 0;

@@ -24,8 +24,8 @@ const SIGABRT: i32 = 6;
 /// The kernel sends this signal to a process that uses too much memory.
 const SIGKILL: i32 = 9;
 
-/// A `SIGKILL` usually comes from the OOM killer. A report includes this phrase if that cause has
-/// been ruled out.
+/// A report includes this phrase if the OOM killer, the usual sender of `SIGKILL`, has been ruled
+/// out.
 pub const NO_OOM_KILL: &str = "the kernel killed no process for memory in that time";
 
 /// A shortened report (see [`shorten`]) keeps this many log lines, which take at most 16 KiB.

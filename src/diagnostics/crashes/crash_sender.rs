@@ -179,9 +179,9 @@ fn read_report_from_stdin() -> Result<Report, DeliveryError> {
     Ok(Report::parse(&bytes)?)
 }
 
-/// Sends a report to [`CRASH_REPORT_COPIES`] peers, or to all peers if there are fewer. Returns whether
-/// that many peers stored it. Fails before sending if the node's identity or the peer list is
-/// unreadable.
+/// Sends a report to [`CRASH_REPORT_COPIES`] peers, or to all peers if there are fewer. Returns
+/// whether that many peers stored it. Fails before sending if the node's identity or the peer list
+/// is unreadable.
 pub(crate) async fn deliver(data_path: &Path, report: &Report) -> Result<bool, DeliveryError> {
     let id = &report.id;
     let peer_list = PeerList::read(data_path)?;

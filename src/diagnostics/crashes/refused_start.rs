@@ -31,8 +31,8 @@ pub async fn report_refused_start(data_path: &Path, exit: Exit, message: &str) {
     }
 }
 
-/// Like [`report_refused_start`], but takes a finished report. Use it if the worker process ended before
-/// locking the data directory, and will not be restarted.
+/// Like [`report_refused_start`], but takes a finished report. Use it if the worker process ended
+/// before locking the data directory, and will not be restarted.
 pub async fn deliver_report(data_path: &Path, report: Report) {
     // Node id 0 means that the node's identity is unknown.
     if report.node.0 == 0 || !may_report(data_path) {
@@ -89,9 +89,9 @@ fn may_report(data_path: &Path) -> bool {
         && !matches!(data_dir::lock(data_path), Err(DataDirError::InUse { .. }))
 }
 
-/// Stores the report if possible, and returns the report to send. A report is a repeat if an
-/// identical one was stored within [`REFUSAL_REPORT_INTERVAL`], and the node has not run since. For
-/// a repeat, returns the earlier report, or `None` if that report was already delivered.
+/// Stores the report if possible, and returns the report to send. A report is a repeat if one with
+/// the same cause was stored within [`REFUSAL_REPORT_INTERVAL`], and the node has not run since.
+/// For a repeat, returns the earlier report, or `None` if that report was already delivered.
 fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
     let crash_dir = CrashReportDir::in_data_dir(data_path);
 
@@ -134,9 +134,9 @@ fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
         return Some(report);
     }
 
-    // Without a stored report, this node cannot detect a repeat. Replace the random id with one
-    // that is derived from the reason, the last run and the current interval. Repeats then have the
-    // same id, so the peers can detect them.
+    // Without a stored report, this node cannot detect a repeat, so let the peers detect it by its
+    // id. Replace the random id with one derived from the reason, the time of the last run and the
+    // current `REFUSAL_REPORT_INTERVAL` period. All repeats in that period get the same id.
     let interval_ms = time::millis(REFUSAL_REPORT_INTERVAL);
     let modified_s = peer_list_metadata.mtime().to_le_bytes();
     let modified_subsec_ns = peer_list_metadata.mtime_nsec().to_le_bytes();

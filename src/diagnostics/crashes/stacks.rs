@@ -34,7 +34,8 @@ mod unwind;
 
 /// The environment variable with the stack buffer's file descriptor. Its name must not start with
 /// `RINGFORT_`, the prefix of settings. During an upgrade, the new binary inherits the environment
-/// and checks the configuration. It would report the variable as an unknown setting.
+/// and checks the configuration. With that prefix, the check would report the variable as an
+/// unknown setting.
 pub const STACK_BUFFER_FD_ENV: &str = "_RINGFORT_STACKS";
 
 /// The name of the async runtime's threads.
@@ -269,8 +270,9 @@ impl Backtrace {
 
 /// Finishes a report and adds `backtrace`, but excludes the backtrace from the fingerprint (the
 /// hash that groups reports by cause). One cause can produce different backtraces: a signal can
-/// interrupt a loop at any instruction, and corrupt memory can fault anywhere. Each backtrace would
-/// get a new fingerprint, and each new fingerprint triggers an email.
+/// interrupt a loop at any instruction, and corrupt memory can fault anywhere. If the backtrace
+/// were included, one cause would get many fingerprints, and each new fingerprint triggers an
+/// email.
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
     let Some(Backtrace {
         thread,
@@ -401,10 +403,10 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     backtrace
 }
 
-/// A sort key that puts the likely cause of a hang first. A runtime thread is idle if it sleeps
-/// with no Ringfort function on its stack. Every other runtime thread counts as hung, because no
-/// async task has been polled for seconds. Hung threads come first. Among them, threads that spin
-/// or wait for a disk precede sleeping threads, which they probably block.
+/// A sort key that puts the likely cause of a hang first. No async task has been polled for
+/// seconds, so every runtime thread counts as hung unless it is idle. An idle thread sleeps with no
+/// Ringfort function on its stack. Hung threads come first. Among them, threads that spin or wait
+/// for a disk come first, because they probably block the sleeping threads.
 fn hang_rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
     let is_idle = is_asleep

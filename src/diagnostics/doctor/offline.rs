@@ -260,7 +260,7 @@ impl Examiner<'_, '_> {
     }
 }
 
-/// Locks the data directory. If the directory has no node identity, fails instead of creating one.
+/// Locks the data directory. Fails, and creates nothing, if the directory has no node identity.
 pub fn lock_data_dir(data_dir: &Path) -> Result<DataDir, OfflineError> {
     if !data_dir.join("identity").exists() {
         return Err(OfflineError::Failed(format!(

@@ -1,6 +1,6 @@
 //! `ringfort doctor --accept-loss`: repairs the data directory of a stopped node, and discards what
-//! is unreadable. A cluster member later *refills*: it copies the lost data from the peers that
-//! have it. Every step can be interrupted and repeated.
+//! is unreadable. A cluster member later copies the lost data from the peers that have it (a
+//! refill). Every step can be interrupted and repeated.
 
 use std::io;
 use std::path::Path;
@@ -56,11 +56,11 @@ pub async fn accept_loss<T>(
     repair_control_journal(&dir, &identity, &mut pending_report)?;
     let (state, _) = recover::read_state(&dir.subdir("control")).map_err(to_offline_error)?;
 
-    // Prepare for the loss before `repair_store` drops any data, because the repair may be
-    // interrupted. A cluster member records that it needs a refill. A standalone node invalidates
-    // all fencing tokens, because the latest ones may be lost. A member cannot invalidate tokens
-    // here, because it has no Raft majority while it is stopped. If necessary, its refill
-    // invalidates them later.
+    // These steps must precede `repair_store`, because the repair may be interrupted after it has
+    // dropped data. A cluster member records that it needs a refill. A standalone node invalidates
+    // the fencing tokens of all locks, because the latest tokens may be lost. A stopped member
+    // cannot invalidate tokens, because that needs a Raft majority. Its refill invalidates them
+    // later if necessary.
     let is_member = !state.layout.co_owners_of(identity.node).is_empty();
     let has_lost_data = examination.checks.iter().any(indicates_data_loss);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
@@ -113,7 +113,7 @@ fn indicates_data_loss(check: &Check) -> bool {
         && !matches!(check.name.as_str(), "disk" | "control" | "identity")
 }
 
-/// Renames the file `journal/marks` if it is damaged. The file holds this node's replication
+/// Moves the file `journal/marks` aside if it is damaged. The file holds this node's replication
 /// progress, such as the partitions that it has merged from other owners.
 fn repair_marks(
     dir: &DataDir,
@@ -273,8 +273,8 @@ async fn open_raft_group(dir: &DataDir, node: NodeId) -> Result<Group, RaftGroup
 }
 
 /// Invalidates the fencing tokens of all register buckets. A register bucket is a set of locks.
-/// Each new holder of a lock gets a higher token. If the repair drops a lock's latest token, that
-/// token could be issued again.
+/// Each new holder of a lock gets a higher token. If the repair drops a lock's latest token, the
+/// lock could issue that token again unless the old tokens are invalidated.
 async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), RaftGroupError> {
     let group = open_raft_group(dir, node).await?;
     let state = group.state();

@@ -1,5 +1,5 @@
 //! Measures the cluster's availability. Every second, each machine checks whether it can serve
-//! reads and writes of all data. It saves the results (its *record*) in
+//! reads and writes of all data. It saves the results as an `AvailabilityRecord` in
 //! `blackbox/availability.json`. An [`AvailabilityView`] merges the records of all machines. The
 //! calculations are in `observe::availability`.
 

@@ -41,8 +41,8 @@ const HOUR_SAMPLES_MAX: usize = 720;
 /// loses at most this much of the charts.
 const HISTORY_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 const FINE_SAMPLES_PER_MINUTE: usize = 12;
-/// The shortest history that allows a forecast of disk usage. In a shorter history, preallocating
-/// one journal segment file would look like steady growth.
+/// The shortest history that allows a forecast of disk usage. The journal preallocates its segment
+/// files, and in a shorter history one such allocation would look like steady growth.
 const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
 /// How much history a disk forecast uses. The last few hours are a better predictor than a whole
 /// day.
@@ -261,8 +261,9 @@ impl SampleBuffers {
     /// Merges the one-minute samples of the newest hour.
     fn last_hour(&self) -> Option<Sample> {
         let newest_hour = hour_number(self.minute_samples.back()?);
-        // Take only the trailing run of samples in this hour. After a clock jump, the same hour can
-        // also appear earlier in the buffer, and those samples are already merged.
+        // Take only the consecutive samples of this hour at the end of the buffer. After a clock
+        // jump, the same hour can also appear earlier in the buffer, and those earlier samples are
+        // already merged.
         let start_index = self
             .minute_samples
             .iter()

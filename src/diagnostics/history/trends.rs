@@ -38,8 +38,8 @@ use ringfort_runtime::worker::{Wake, Worker};
 /// The number of steps between two saves. A crash may lose these five minutes.
 const SAVE_EVERY_STEPS: u64 = 30;
 
-/// How often the lists of the slowest requests and the busiest keys (`extremes`) start a new
-/// period, in steps (half an hour). The lists cover the current and the previous period.
+/// The length of one period, in steps (half an hour). The lists of the slowest requests and the
+/// busiest keys (`extremes`) cover the current and the previous period.
 const EXTREMES_PERIOD_STEPS: u64 = 180;
 
 /// The timeout for fetching a peer's history, which may be several megabytes in size.
@@ -120,8 +120,8 @@ impl Trends {
         }
     }
 
-    /// Fetches the given parts of the history from all machines. Also lists each machine that did
-    /// not respond, once.
+    /// Fetches the given parts of the history from all machines. Also returns the machines that did
+    /// not respond, without duplicates.
     async fn gather_histories(
         &self,
         parts: std::ops::Range<u8>,

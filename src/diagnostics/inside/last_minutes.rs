@@ -1,5 +1,5 @@
-//! Reconstructs the last minutes of an unresponsive node: its metrics (called "figures"), the end
-//! of its log and event timeline, and its crash reports. Any node can do this on request.
+//! Reconstructs the last minutes of an unresponsive node: its metrics (`figures`), the end of its
+//! log and event timeline, and its crash reports. Any node can do this on request.
 //!
 //! Each node has a black box, a directory of diagnostic files. Other nodes store copies of it, and
 //! these copies are the source of the data.

@@ -36,7 +36,8 @@ const SECRET_FIELDS: [&str; 14] = [
 ];
 
 /// The field with this name holds the setup code, which the operator needs to create the first
-/// user. It is therefore shown on standard error, and redacted only in the log file.
+/// user. Although the name is in `SECRET_FIELDS`, the code is therefore shown on standard error. It
+/// is still redacted in the log file.
 const SETUP_CODE_FIELD: &str = "code";
 
 const REDACTED: &str = "(not written)";

@@ -75,11 +75,12 @@ impl From<SendError> for NodeError {
 /// One mail carries at most this many bytes of a file. Even after base64 encoding, the mail stays
 /// below the 10 MB that most relays accept.
 const MAIL_PART_BYTES_MAX: usize = 7 * 1000 * 1000;
-/// The minimum part size when a bundle is split over several mails. It keeps the largest bundle
-/// below 1,000 parts, and applies even if the relay announces a lower limit.
+/// The minimum part size when a bundle is split over several mails. With this size, even the
+/// largest bundle has fewer than 1,000 parts. The minimum applies even if the relay announces a
+/// lower size limit.
 const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
 /// When a machine takes over the mailing of alarms, it mails the alarms that began at most this
-/// long ago. Its predecessor may have missed them.
+/// long ago. The machine that had this role before may have missed them.
 const HANDOVER_WINDOW: Duration = Duration::from_secs(120);
 
 const MAIL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -274,8 +275,8 @@ impl Mailer {
             .retain(|_, (_, bundle_id)| self.bundles.get(bundle_id).is_ok());
     }
 
-    /// Queues the digest mails. The hosted app can define alarms, which its stateful objects raise.
-    /// A digest lists the objects that have raised one alarm.
+    /// Queues the digest mails. A digest lists the stateful objects of the app (the customer's
+    /// deployed code) that have raised one app-defined alarm.
     async fn queue_digests(
         &self,
         options: &MailOptions,
@@ -354,8 +355,9 @@ impl Mailer {
         mailed_keys.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
 
         if !self.cluster.runs_singleton_work() {
-            // Another machine mails the alarms. Mark only the older alarms as mailed. If that
-            // machine dies before it has sent the recent ones, this machine will still mail them.
+            // Another machine mails the alarms, and may die before it has sent the recent ones. So
+            // mark only the alarms older than `HANDOVER_WINDOW` as mailed. If this machine takes
+            // over, it then mails the recent ones.
             let cutoff_ms = (WallTime::now() - HANDOVER_WINDOW).as_millis();
             mailed_keys.extend(
                 alarms
@@ -418,8 +420,8 @@ impl Mailer {
         Ok(())
     }
 
-    /// Queues one mail for each distinct cause of this machine's crashes. A machine that does not
-    /// restart cannot mail its crash; an alarm reports that case.
+    /// Queues one mail for each distinct cause of this machine's crashes. A machine that stays down
+    /// cannot mail its own crash, but an alarm reports that it is down.
     async fn mail_crashes(
         &self,
         options: &MailOptions,

@@ -47,14 +47,15 @@ const RETRY_BATCH_ENTRIES_MAX: usize = 500;
 /// After a failure, entries that were confirmed at most this long ago are sent again. A server that
 /// crashes may lose the messages that it has recently read.
 const RESEND_WINDOW: Duration = Duration::from_secs(60);
-/// The limit on alarm messages that wait for the server. At the limit, new alarm changes are
-/// postponed until the backlog shrinks.
+/// The limit on alarm messages that wait for the server. At the limit, raised and cleared alarms
+/// are not queued until the backlog shrinks.
 const PENDING_ALARMS_MAX: usize = 1000;
 /// The file that stores the [`Cursor`]. Without this file, the whole audit log is sent.
 ///
 /// The first line is `URL SEQ HASH`: the server's URL, and the last entry of the main chain that
-/// the server has read. If the setting `syslog_resend_from` has already been applied, its value
-/// follows on that line. The second line is `SEQ HASH` for the `sessions` chain.
+/// the server has read. The value of the setting `syslog_resend_from`, if any, follows on that
+/// line, so that each value causes only one resend. The second line is `SEQ HASH` for the
+/// `sessions` chain.
 const CURSOR_FILE: &str = "identity/syslog";
 
 /// The last sent entry of the chains `all` and `sessions`. A third chain records access changes. It

@@ -35,8 +35,8 @@ const LOG_LINES_SHOWN: usize = 20;
 /// How many log lines are read to select the [`LOG_LINES_SHOWN`] to show. Even a short run under
 /// load can log many lines about refused requests, and most of those are skipped.
 const LOG_LINES_SCANNED: usize = 4096;
-/// The free space that the node needs to start, for a journal segment and some index files. If a
-/// twentieth of the disk is less than this, only that much is required.
+/// The free space that the node needs to start, for a journal segment and some index files. On a
+/// small disk, the requirement is capped at a twentieth of the disk's size.
 const START_FREE_BYTES: u64 = 64 * 1024 * 1024;
 /// If the free space on a full disk grows by this much, somebody must have deleted files, so a
 /// restart is worth trying.
@@ -173,8 +173,9 @@ impl StoppedNodeDir {
             .and_then(|last_exit| last_exit.crash_id.as_deref())
             .unwrap_or("ID");
         let name = identity.map(|identity| identity.name).unwrap_or_default();
-        // The commands contain the placeholders `ID` and `NAME`. Replace them only where they are
-        // whole words. That is safe, because no command uses these words for anything else.
+        // The commands in the advice contain the placeholders `ID` (of the crash report) and `NAME`
+        // (of the node). No command uses these two words for anything else, so it is safe to
+        // replace them wherever they are whole words.
         let fill_placeholders = |command: &str| {
             let fill_word = |word| match word {
                 "ID" => report_id,

@@ -1,35 +1,36 @@
-//! Lists the pieces of a cluster's state, such as the users or the stored values. Each piece has
-//! texts for operators: what it contains, how it is kept consistent, and what depends on it.
+//! Lists the components of a cluster's state, such as the users or the stored values. Each
+//! component (a `Piece`) has texts for operators: what it contains, how it is kept consistent, and
+//! what depends on it.
 
 use crate::shared::{Kind, SharedStateReporter};
 
-/// One piece of shared state, with its descriptions for operators.
+/// One component of the cluster's state, with its descriptions for operators.
 pub(super) struct Piece {
     pub name: &'static str,
     pub kind: Kind,
-    /// What the piece contains.
+    /// What the component contains.
     pub contents: &'static str,
-    /// Why the piece uses the consistency mechanism `kind`.
+    /// Why the component uses the consistency mechanism `kind`.
     pub rationale: &'static str,
-    /// What stops working while the piece is unavailable.
+    /// What stops working while the component is unavailable.
     pub stops_working: &'static str,
-    /// What keeps working while the piece is unavailable.
+    /// What keeps working while the component is unavailable.
     pub keeps_working: &'static str,
     pub size: SizeSource,
 }
 
-/// How to measure a piece.
+/// How to measure a component.
 pub(super) enum SizeSource {
-    /// The piece is part of the replicated Raft state, and [`super::sizes`] measures it.
+    /// The component is part of the replicated Raft state, and [`super::sizes`] measures it.
     InRaftState,
-    /// The function counts the piece's entries.
+    /// The function counts the component's entries.
     Entries(fn(&SharedStateReporter) -> usize),
-    /// The function returns the piece's size in bytes.
+    /// The function returns the component's size in bytes.
     Bytes(fn(&SharedStateReporter) -> u64),
     Unknown,
 }
 
-/// All pieces, grouped by kind in the order of [`Kind::ALL`].
+/// All components, grouped by consistency mechanism in the order of [`Kind::ALL`].
 pub(super) const PIECES: &[Piece] = &[
     Piece {
         name: "identity",

@@ -70,8 +70,8 @@ impl RunMarker {
         }
     }
 
-    /// Writes the marker once the worker has locked the data directory. The first write returns a
-    /// report about the previous run, if that run left its marker behind.
+    /// Writes the marker once the worker has locked the data directory. If the previous run left
+    /// its marker behind, the first write also returns a crash report about that run.
     pub fn write_if_locked(
         &mut self,
         worker_holds_data_dir: bool,

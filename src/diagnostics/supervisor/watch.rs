@@ -77,8 +77,8 @@ pub(super) struct WatchedWorker {
     /// When the worker was sent SIGABRT because it hung.
     aborted_at: Option<Instant>,
     pid: u32,
-    /// The worker's cgroup and a baseline, which is the cgroup's OOM kill count when the supervisor
-    /// first saw the cgroup.
+    /// The worker's cgroup, and its OOM kill count when the supervisor first saw that cgroup. The
+    /// count is the baseline for detecting new OOM kills.
     cgroup: Option<(MemoryCgroup, u64)>,
     /// The value of [`procfs::oom_kill_count`] at the worker's start.
     oom_kills_at_start: Option<u64>,
@@ -361,8 +361,8 @@ impl WatchedWorker {
 
         let kernel_lines = procfs::oom_kill_log_lines(self.pid);
         let current_cgroup = MemoryCgroup::of_this_process();
-        // If the process has just moved to another cgroup, the baseline belongs to the old cgroup.
-        // Use 0 in that case.
+        // If the process has just moved to another cgroup, the stored baseline belongs to the old
+        // cgroup. Use 0 as the baseline in that case.
         let oom_kills_before = self
             .cgroup
             .as_ref()

@@ -121,8 +121,9 @@ impl FileChangeRecorder {
         self.timeline.record_events(vec![Event {
             facts: action.on_resource(ResourceKind::Bucket, bucket).into(),
             requested_by: Some(caller.name.to_string()),
-            // The timeline merges entries with the same kind, subject and `change_id`. Use the time
-            // as `change_id`, so that separate changes are not merged.
+            // The timeline treats events with the same kind and `change_id` as reports of one
+            // change, and merges them. Use the time as `change_id`, so that separate changes stay
+            // separate.
             change_id: WallTime::now().as_millis(),
             ..Event::of_cluster(Kind::DataChanged, format!("{}: {text}", caller.name))
         }]);

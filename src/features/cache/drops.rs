@@ -1,9 +1,10 @@
-//! Explicitly invalidates (drops) a cached result. This also invalidates all earlier tickets, which
-//! are signed permissions to store that result.
+//! Explicitly invalidates (drops) a cached result, together with all tickets issued for it so far.
+//! A ticket is a signed permission to store the result.
 //!
-//! An invalidation first writes a marker, and then deletes the result. A caller that stores a
-//! result reads the marker both before and after its write. So in any interleaving, either the
-//! invalidation or the storing caller removes the outdated result.
+//! An invalidation first writes a marker (a record of the invalidation), and then deletes the
+//! result. A caller that stores a result reads the marker both before and after its write. If the
+//! second read finds a new marker, that caller deletes the result itself. If the marker is written
+//! after that read, the invalidation's delete removes the result.
 
 use super::{Cache, CacheQuery, ComputationBasis};
 use crate::kv_requests::put_action;

@@ -1,7 +1,6 @@
-//! Leases ensure that only one caller at a time computes a missing cache result. The nodes that
-//! replicate a result's key are its *owners*, and the first reachable owner manages the lease. On
-//! each node, the waiting callers form a queue. Only the caller at the front of the queue polls
-//! that owner.
+//! Leases ensure that only one caller at a time computes a missing cache result. A lease is managed
+//! by the first reachable owner (replica) of the result's key. On each node, the callers that wait
+//! for the result form a queue. Only the caller at the front of the queue polls the managing owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +15,9 @@ use ringfort_proto::cache::{ComputationId, LeaseAction};
 use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::error::NodeError;
 
-/// How long the managing owner may hold a [`LeaseAction::Await`] request before it responds. The
-/// caller then checks whether the lease has expired, or the result's input keys have changed.
+/// How long the node that manages a lease may delay its response to [`LeaseAction::Await`]. After
+/// each response, the waiting caller checks whether the lease has expired, or the keys from which
+/// the result is computed have changed.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The callers on this node that wait for one computation.

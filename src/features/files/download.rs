@@ -241,8 +241,8 @@ impl Download {
             return Ok(chunk);
         }
 
-        // A missing chunk means data loss only if the file's row (its metadata) still refers to the
-        // chunk's upload.
+        // A missing chunk means data loss only if the file's metadata still refers to the chunk's
+        // upload.
         if self
             .files
             .read_row(&self.file)

@@ -1,10 +1,11 @@
-//! The sweep frees the space of replaced file versions and aborted uploads. Each file has a *row*
-//! (a metadata record), which lists its versions and uploads. The sweep runs every minute. For each
-//! partition, the first reachable replica removes the expired uploads from the rows.
+//! The sweep runs every minute, and frees the space of replaced file versions and aborted uploads.
+//! Each file has a metadata record (named `row` in identifiers), which lists its versions and
+//! uploads. For each partition, the first reachable replica removes the expired uploads from these
+//! records, and deletes their chunks.
 //!
-//! The *orphan search* deletes chunks that no row refers to. It reads all files, so it runs rarely:
-//! after startup, once a day, and after a failed deletion that is not queued for a retry. It has
-//! low priority, and may span several sweeps.
+//! The *orphan search* deletes chunks that no metadata record refers to. It reads all files, so it
+//! runs rarely: after startup, once a day, and after a failed deletion that is not queued for a
+//! retry. It has low priority, and may span several sweeps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -36,8 +37,9 @@ const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// The time limit for the orphan search in one sweep. The next sweep continues with the remaining
 /// partitions.
 const SEARCH_TIME_PER_SWEEP: Duration = Duration::from_secs(50);
-/// A partition with more rows than this is scanned at low priority, unless disk space is low. Such
-/// a partition is costly to sweep, because a single upload causes a rescan of all its rows.
+/// A partition with more metadata records than this is scanned at low priority, unless disk space
+/// is low. Such a partition is costly to sweep, because a single upload causes a rescan of all its
+/// records.
 const URGENT_SCAN_ROWS_MAX: u64 = 100;
 /// The most failed deletions that a node queues for a retry. Further failures trigger an orphan
 /// search.
@@ -161,10 +163,10 @@ impl Files {
             return Ok(());
         }
 
-        // The local replica only selects candidates: the rows with an upload that can expire.
-        // `check_expiry` returns `Some(has_expired)` for a candidate, and `Some(true)` for an
-        // undecodable row. `compare_and_set` below rereads each `Some(true)` row from a quorum, and
-        // fails if the row is undecodable there too.
+        // Scan the local replica for candidates: records with an upload that can expire.
+        // `check_expiry` returns `Some(has_expired)` for a candidate. An undecodable record counts
+        // as expired. The local replica may be stale or damaged, so `compare_and_set` below rereads
+        // each expired record from a quorum. It fails if the record is undecodable there too.
         let now_ms = self.cluster.earliest_time_ms();
         let check_expiry =
             move |object: &Object| match decode_stored_row(object.live_siblings(0).next()) {
@@ -251,8 +253,9 @@ impl Files {
 
             for (key, mut chunks) in chunks_by_file {
                 let file = bucket.file(key);
-                // Read the row after listing the chunks. In the opposite order, an upload could
-                // begin between the two steps, and its chunks would be mistaken for orphans.
+                // Read the file's metadata after listing the chunks. In the opposite order, an
+                // upload could begin between the two steps, and its chunks would be mistaken for
+                // orphans.
                 let row = self.read_row(&file).await?;
                 chunks.retain(|chunk| !row.refers_to(chunk.upload));
                 self.delete_chunks(&file, chunks).await?;
@@ -318,8 +321,8 @@ impl Files {
         });
     }
 
-    /// Deletes the chunks of `dropped_uploads`. It must be impossible for these uploads to become
-    /// the file's current version. A failed deletion is queued for the next sweep.
+    /// Deletes the chunks of `dropped_uploads`. The caller must ensure that none of these uploads
+    /// can still become the file's current version. A failed deletion is queued for the next sweep.
     pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped_uploads: Vec<UploadExtent>) {
         for extent in dropped_uploads {
             if self.try_delete_upload(file, extent).await {

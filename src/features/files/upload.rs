@@ -31,9 +31,10 @@ use ringfort_runtime::worker;
 /// How long one chunk may take to arrive. This is enough for a link with a third of the bandwidth
 /// of NB-IoT (narrowband cellular).
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a running upload renews its entry in the file's row (its metadata record). Without
-/// renewal, the entry expires after `UPLOAD_STALL_TIMEOUT_MS`. Waiting for a chunk can delay a
-/// renewal, but the entry's lifetime far exceeds this interval plus that wait.
+/// How often a running upload renews its entry in the file's metadata. An entry that is not renewed
+/// expires after `UPLOAD_STALL_TIMEOUT_MS`. Waiting for a chunk can delay a renewal by up to
+/// `UPLOAD_STALL_TIMEOUT`, which is a separate and much shorter limit. Even such a delayed renewal
+/// comes well before the expiry.
 const RENEW_INTERVAL: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -79,7 +80,7 @@ enum UploadPhase {
 
 impl Files {
     /// Runs all checks that do not need the file's content, and registers the upload in the file's
-    /// row.
+    /// metadata.
     pub async fn begin_upload(
         self: &Arc<Self>,
         caller: &Caller,
@@ -133,9 +134,9 @@ impl Files {
         begin_task.await.unwrap_or(Err(NodeError::Stopping))
     }
 
-    /// Removes an unfinished upload from the file's row, and returns the new row. Retries until the
-    /// upload would have expired anyway. Without retries, a short network partition could leave
-    /// aborted uploads that block further uploads to their key.
+    /// Removes an unfinished upload from the file's metadata, and returns the new metadata. Retries
+    /// until the upload would have expired anyway. Without retries, a short network partition could
+    /// leave aborted uploads that block further uploads to their key.
     async fn abort_upload(
         &self,
         file: &FileRef,
@@ -287,17 +288,17 @@ impl Upload {
             .share
             .as_ref()
             .map_or(Ok(()), |share| share.charge_quota(bytes.len() as u64));
-        // Ignore a write quota error on the last chunk. `begin_upload` verified that the file fits
-        // the quota, and then charged the key's length as well. A file that just fits may therefore
-        // exceed the quota by that length.
+        // Ignore a write quota error on the last chunk. `begin_upload` verified that the file's
+        // content fits the quota, but then also charged the key and a fixed overhead. A file that
+        // just fits may therefore exceed the quota by that amount.
         if self.options.expected_size != Some(self.received_bytes + bytes.len() as u64) {
             charge_result?;
         }
 
         if self.renewed_at.elapsed() >= RENEW_INTERVAL {
             self.renewed_at = time::mono();
-            // Fail only if the upload was removed from the row. After any other error there is time
-            // for several more renewals.
+            // Fail only if the upload was removed from the file's metadata. After any other error
+            // there is time for several more renewals.
             if let Err(error @ NodeError::Control(_)) =
                 self.files.edit(&self.file, &Edit::Renew(self.id)).await
             {

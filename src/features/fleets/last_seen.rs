@@ -102,9 +102,9 @@ impl LastSeen {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             path,
-            // If `removals` has entries, schedule a save of the table, which clears them. Until
-            // then, every restart applies those removals again, even to a device that has made a
-            // request since its removal.
+            // If `removals` has entries, schedule a save of the table, because only a save clears
+            // them. Until they are cleared, every restart removes those devices again, even if they
+            // have made a request since their removal.
             has_unsaved_changes: removals.needs_table_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),
@@ -149,8 +149,8 @@ impl LastSeen {
     }
 
     /// Searches all nodes. Returns the first [`SEARCH_RESULTS_MAX`] matching ids, and the nodes
-    /// that did not respond. An id may be a false positive: it matched on one node, but another
-    /// node may have a later contact that does not match.
+    /// that did not respond. An id may be a false positive, because each node checks only its own
+    /// last contact with the device. Another node may have a later contact that does not match.
     pub async fn find_device_ids(
         self: &Arc<Self>,
         search: &DeviceSearch,
@@ -379,9 +379,9 @@ impl LastSeen {
         )
     }
 
-    /// Waits until a fleet disappears from this node's copy of the cluster configuration. A fleet
-    /// that is already missing when the wait begins does not count, because after a restart the
-    /// copy may simply be out of date.
+    /// Waits until a fleet disappears from this node's copy of the cluster configuration. Fleets
+    /// that are already missing when the wait begins are ignored. They may not be removed at all:
+    /// after a restart, the copy may simply be out of date.
     async fn wait_for_fleet_removal(&self) {
         let mut control_changes = self.control.watch_index();
         loop {
@@ -455,9 +455,9 @@ impl LastSeen {
         result
     }
 
-    /// Returns the fleet's current key, if a repair of the Raft log has made `saved_key` obsolete.
-    /// A generation counts earlier fleet removals. So if the repair loses a removal, the current
-    /// generation is lower than the generation in `saved_key`.
+    /// Returns the fleet's current key if `saved_key` is obsolete because of a repair of the Raft
+    /// log. A repair can lose log entries, including the removal of a fleet. A fleet's generation
+    /// counts such removals, so the current generation is then lower than the one in `saved_key`.
     fn key_after_repair(&self, saved_key: &str) -> Option<String> {
         let state = self.control.state();
         let (name, saved_generation) = saved_key.split_once('#')?;

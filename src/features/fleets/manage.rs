@@ -362,8 +362,8 @@ impl Fleets {
         })
     }
 
-    /// Fills in the pattern's keys, and the presence ids (ids of online clients) that match the
-    /// pattern.
+    /// Fills in the keys that match the pattern, and the matching ids that presence tracking
+    /// reports as online.
     async fn fill_pattern_view(&self, pattern_view: &mut PatternView) -> Result<(), NodeError> {
         let PatternView {
             ref bucket,

@@ -114,8 +114,8 @@ impl Indexes {
     /// Returns a page of the keys whose field matches, sorted by the field's value. Fails rather
     /// than return an incomplete result.
     pub async fn query(&self, bucket: &str, query: &Query) -> Result<ResultPage, NodeError> {
-        // The query may name the field instead of the index. So also try the default index name,
-        // such as `device_model` for the field `device.model`.
+        // `query.index_name` may be the name of the indexed field. If no index has that name, try
+        // the field's default index name, such as `device_model` for the field `device.model`.
         let default_name = ringfort_proto::control::schemas::index_name_for(&query.index_name);
         let (bucket, definition) = match self.find_index(bucket, &query.index_name).await {
             Err(not_found @ NodeError::NotFound { .. }) if default_name != query.index_name => self
@@ -364,9 +364,9 @@ impl QueryRun<'_> {
         })
     }
 
-    /// Searches these partitions on one node. `Err(Some(index))` means that the node knows a newer
-    /// partition layout, and the caller must wait for that Raft log index. Any other failure
-    /// returns `Err(None)`.
+    /// Searches these partitions on one node. `Err(Some(raft_log_index))` means that the node knows
+    /// a newer partition layout. The caller must then wait until the local node has applied the
+    /// Raft log up to that index. Any other failure returns `Err(None)`.
     async fn search_node(
         &self,
         view: &View,

@@ -18,9 +18,10 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::Share;
 
-/// To make room for another bucket, a device's request may disable presence in an unused bucket.
-/// That is allowed only if this node has tracked the unused bucket for at least this long. The
-/// delay stops a device that cycles through many buckets from flooding the audit log.
+/// The number of buckets with presence is limited, so enabling it in one bucket may disable it in
+/// an unused one. A device's request may do so only if this node has tracked the unused bucket for
+/// at least this long. Otherwise a device that cycles through many buckets could flood the audit
+/// log with these changes.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(60);
 
 impl TrackedBucket {

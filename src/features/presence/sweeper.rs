@@ -1,5 +1,6 @@
 //! The background task of one bucket with presence. Presence tracks which ids (usually devices) are
-//! online. Each node that receives an id's renewals stores one record for the id, called a row.
+//! online. Each node that receives an id's renewals stores its own row (a `PresenceClaim`) for the
+//! id.
 //!
 //! The task applies row changes to the roster, which is the in-memory set of present ids. It
 //! notifies the clients that watch the bucket. It also removes the rows of ids that have timed out.
@@ -81,16 +82,16 @@ impl Presence {
 
     /// Subscribes to row changes, and keeps the roster up to date. Resubscribes after each failure.
     async fn sync_roster(&self, tracked: &TrackedBucket) {
-        // Watching clients normally get a reset event, which makes them reread everything. If
-        // presence was only just enabled, they get one event per present id instead, because they
-        // have missed nothing else.
+        // After the roster is loaded, watching clients normally get a reset event, which makes them
+        // reread everything. If presence was only just enabled, they have missed only the first
+        // arrivals, so they get one event per present id and no reset.
         let mut is_newly_enabled =
             tracked.rows_bucket_id >= self.first_new_bucket_id && tracked.roster.lock().is_none();
         loop {
-            // Take a snapshot of the gaps (key ranges that this node has lost) before reading the
-            // rows. A read that discovers a new gap fails before it has seen the intact rows, so it
-            // should be retried soon. The new gap is missing from the snapshot, so
-            // `wait_for_gap_change` returns at once and the retry skips `DAMAGE_RETRY_DELAY`.
+            // Record the gaps (key ranges that this node has lost) before reading the rows. If the
+            // read discovers a new gap, it fails before it has seen the intact rows, and should be
+            // retried soon. `gaps` then lacks the new gap, so `wait_for_gap_change` below returns
+            // at once instead of waiting for `DAMAGE_RETRY_DELAY`.
             let gaps = self.store.gaps().all();
             let error = match self.watches.subscribe_internal(tracked.rows_bucket_id) {
                 Ok(changes) => {
@@ -113,7 +114,8 @@ impl Presence {
     }
 
     /// Waits until this node's gaps (lost key ranges) differ from `previous_gaps`. Returns at once
-    /// if `previous_gaps` is empty: the damage is then on a peer, or has been repaired.
+    /// if `previous_gaps` is empty, because there is then no known local gap whose repair to wait
+    /// for.
     async fn wait_for_gap_change(&self, previous_gaps: &[Gap]) {
         while !previous_gaps.is_empty() && self.store.gaps().all() == previous_gaps {
             sleep(RETRY_DELAY).await;

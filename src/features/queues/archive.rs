@@ -84,8 +84,8 @@ impl Queues {
     }
 
     /// Whether the row is an archived job whose retention period has ended. The period must have
-    /// ended by two clocks: the cluster's shared time, and this node's clock corrected for recent
-    /// jumps. A clock jump therefore deletes nothing early.
+    /// ended according to both the cluster's shared time and this node's clock, corrected for
+    /// recent jumps. A forward clock jump therefore deletes nothing early.
     pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &QueueRow) -> bool {
         if !key
             .user_key()
@@ -244,8 +244,8 @@ impl Queues {
         job_tag: Tag,
         command: JobCommand,
     ) -> Result<JobsChanged, NodeError> {
-        // Try the group's row first, and then the archive. Archiving moves a job in the same
-        // direction, so a job that is being moved cannot be missed.
+        // Check the group's row before the archive. Archiving moves a job from the row to the
+        // archive, so this order cannot miss a job that is being archived.
         let mut changes = self
             .apply_to_row(queue, key, command, TargetJobs::One(job_tag))
             .await?;

@@ -17,7 +17,7 @@ const DELAY_MS_MIN: u64 = 60_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BlockedGroup {
     /// The number of jobs that would be ready if the first job were gone. This field comes first,
-    /// so that groups sort by severity.
+    /// so that the derived `Ord` sorts groups by it.
     blocked_count: usize,
     /// When the first job was enqueued.
     first_job_enqueued_ms: u64,

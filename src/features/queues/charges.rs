@@ -18,8 +18,8 @@ use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 
-/// The bytes that one run of a job may write free of charge. Ordinary jobs stay below this amount,
-/// and so cause no messages between nodes.
+/// The bytes that one run of a job may write free of charge. A charge must be sent to every node.
+/// Ordinary jobs stay below this amount, so they cause no such messages.
 const UNCHARGED_BYTES: u64 = 2048;
 /// Jobs are deferred only if paying off the debt takes at least this long. Each deferral is a
 /// write, so a short deferral would cost more than it saves.
@@ -80,8 +80,9 @@ impl Queues {
     }
 
     /// Returns how long to defer a job, if its device is in debt. A job that belongs to a group is
-    /// never deferred, because it would block the group's later jobs, which may come from other
-    /// devices. A group's size limit already bounds its number of waiting jobs.
+    /// never deferred. A group's jobs run in order, so deferring one would block later jobs, which
+    /// may come from other devices. The group's size limit already bounds how many jobs the device
+    /// can enqueue there.
     pub fn delay_for_debt(&self, job_id: &JobId, device: Tag) -> Option<Duration> {
         if job_id.group().is_some() {
             return None;

@@ -285,9 +285,9 @@ impl Queues {
 
     /// Counts the jobs in these partitions. Blocks the thread.
     ///
-    /// Also returns the rows that need [`Queues::advance_row`] although none of their timers has
-    /// expired. There are two kinds: rows whose timestamp is in the future, and archived dead jobs
-    /// whose retention period has ended.
+    /// Also returns the rows that need [`Queues::advance_row`] for a reason other than an expired
+    /// timer. These are the rows whose timestamp is in the future, and the rows of archived dead
+    /// jobs whose retention period has ended.
     fn scan(
         &self,
         queue: &Queue,

@@ -1,5 +1,5 @@
-//! Handles the requests of a job that runs in the deployed app: calls to the app's stateful
-//! objects, and *puts*, which enqueue further jobs.
+//! Handles the requests made by a job that runs in the deployed app. Such a job can call the app's
+//! stateful objects, and can enqueue (*put*) further jobs.
 //!
 //! A group is a sequence of jobs that run in order, and has a size limit. A put into a full group
 //! has two risks. If the put waits for room and the running job belongs to that group, the job
@@ -45,8 +45,8 @@ pub struct JobRun {
     saved_progress: JobProgress,
     /// The saved results, plus those that this run has added.
     progress: Mutex<JobProgress>,
-    /// For each idempotent call of this run, maps the hash of `call_identity` (see
-    /// [`Self::call_object`]) to the hash of the call's argument.
+    /// The argument hashes of this run's idempotent calls. Each is keyed by the hash of its call's
+    /// `call_identity` (see [`Self::call_object`]).
     argument_hashes: Mutex<BTreeMap<Tag, Tag>>,
     has_cancelled_jobs: AtomicBool,
     written_bytes: AtomicU64,
@@ -80,8 +80,8 @@ impl JobRun {
     }
 
     /// Records that this run has cancelled jobs. Cancelling a job frees its idempotency key, so a
-    /// later put with that key must enqueue a new job. The run's later puts therefore ignore saved
-    /// results.
+    /// later put with that key must enqueue a new job. The run's later puts therefore ignore the
+    /// job ids in `saved_progress`.
     pub fn record_cancel(&self) {
         self.has_cancelled_jobs.store(true, Ordering::Relaxed);
     }
@@ -193,8 +193,9 @@ impl Queues {
                 Err(NodeError::JobGroupFull) if reserve == Reserve::None => {
                     reserve = self.choose_reserve(run, &key, group_hash).await?
                 }
-                // Return a permanent error. After a transient error, the failed run would not count
-                // as an attempt, and the job would be retried forever.
+                // Return a permanent error, not the transient `JobGroupFull`. A run that fails with
+                // a transient error does not count as an attempt, so the job would be retried
+                // forever.
                 Err(NodeError::JobGroupFull)
                     if started_at.elapsed() > GROUP_FULL_TIMEOUT
                         || run.job.blocks_group(&queue.name, Some(group)) =>
@@ -218,9 +219,12 @@ impl Queues {
         Ok(reply)
     }
 
-    /// Chooses how much reserve a put may use in the full group at `key`. Fails with
-    /// [`NodeError::JobGroupFull`] if no reserve is needed, because the running job can safely be
-    /// retried later.
+    /// Chooses how much reserve a put may use in the full group at `key`.
+    ///
+    /// Returns `Double` if the running job's own group is at least as full, because two full groups
+    /// could otherwise wait for each other. Returns `Single` if this run has already enqueued a job
+    /// in the group, because a retry would repeat that put. In all other cases the running job can
+    /// safely be retried later, so the call fails with [`NodeError::JobGroupFull`].
     async fn choose_reserve(
         &self,
         run: &JobRun,

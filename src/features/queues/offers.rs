@@ -50,8 +50,8 @@ pub(super) struct OfferState {
     /// The read position in the store's feed of changed keys.
     cursor: Option<Cursor>,
     /// The version of the cluster layout (the assignment of partitions to nodes) when the window
-    /// was filled. `None` forces a refill; it is set if the index was incomplete during the last
-    /// fill.
+    /// was filled. `None` forces a refill, for example because the index was incomplete during the
+    /// last fill.
     layout_version: Option<u64>,
     /// The store's count of data repairs when the window was last reset. A new repair forces a
     /// refill, because repaired rows do not appear in the feed of changed keys.
@@ -60,9 +60,9 @@ pub(super) struct OfferState {
 }
 
 /// Maps each node to its *home partition*: any one partition whose owner list starts with that
-/// node. The window assigns a job without a group to the home partition of the node that wrote the
-/// job, not to the partition of the job's key. The writing node thus counts as the job's primary,
-/// and can lease the job in one Paxos round.
+/// node. The window treats an ungrouped job as part of the home partition of the node that wrote
+/// it, whichever partition the job's key is in. The writing node thus counts as the job's primary
+/// and offers it. This is faster, because the writer can lease the job in one Paxos round.
 ///
 /// The map is empty unless every owner replicates the whole queue.
 type HomePartitions = BTreeMap<NodeId, PartitionId>;

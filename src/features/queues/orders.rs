@@ -352,10 +352,10 @@ impl Queues {
             Box::pin(self.control.ensure_format_level(caller, FormatLevel::FOUR)).await?;
         }
 
-        // Audit every command from a console session. Outside a session, do not audit the deployed
-        // app's commands or any cancellation. Programs may cancel jobs as often as they enqueue
-        // them, which would flood the audit log. The audit entry omits the group's name, which may
-        // be personal data.
+        // Audit every command from a console session. For other callers, skip the audit if the
+        // command is a cancellation or comes from the deployed app. Programs may cancel jobs as
+        // often as they enqueue them, which would flood the audit log. The audit entry omits the
+        // group's name, which may be personal data.
         if command != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
             let (action, description) = match command {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),

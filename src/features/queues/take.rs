@@ -45,7 +45,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 const NEXT_JOB_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 /// A search normally starts with the owner that has the next ready row, according to the local
 /// replica. That replica may be stale, so every 17th search starts with an owner chosen by
-/// round-robin. The period is prime, so that those searches cycle through all owners.
+/// round-robin. That choice is the search number modulo the number of owners, so the period is
+/// prime to make it reach every owner.
 const ROUND_ROBIN_PERIOD: u64 = 17;
 
 pub struct TakeOptions {
@@ -111,7 +112,7 @@ impl Drop for WaitingTakeGuard<'_> {
 
 impl Queues {
     /// Leases jobs that are ready now. A long poll without a `group` gets no jobs here while other
-    /// takes are waiting. It must queue behind those takes in [`Self::wait_for_jobs`].
+    /// takes are waiting. It must wait its turn behind those takes, in [`Self::wait_for_jobs`].
     pub async fn take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -209,8 +210,8 @@ impl Queues {
         };
         match lease_result {
             Ok(mut jobs) => Ok(jobs.pop()),
-            // A job may have been leased, so return the error. The worker can safely repeat its
-            // report.
+            // The next job may or may not have been leased, so return the error. The worker can
+            // safely repeat its report.
             Err(unknown_outcome @ NodeError::OutcomeUnknown { .. }) => Err(unknown_outcome),
             Err(error) => {
                 tracing::debug!(%error, "no job could be leased after a report");
@@ -235,8 +236,8 @@ impl Queues {
         }
 
         // Do not search if the receipt is stale, because the report will probably be refused and no
-        // job will be leased. An owner reserves an offered job for one second, so an unused offer
-        // would hide that job from all workers.
+        // job will be leased. An owner reserves an offered job for one second, so the search would
+        // needlessly hide a job from all workers for that time.
         if self.is_receipt_stale(queue, receipt).await? {
             return Ok(None);
         }
@@ -443,8 +444,8 @@ impl Queues {
     }
 
     /// Requests offers from the owners, and returns the offered row keys. Skips the owners that are
-    /// already in `responders`, and adds each owner that responds. An empty result requires
-    /// responses from a read quorum of every partition; with fewer, the call fails.
+    /// already in `responders`, and adds each owner that responds. If no row is offered, the call
+    /// fails unless a read quorum of every partition has responded.
     async fn find_candidate_rows(
         self: &Arc<Self>,
         queue: &Queue,
@@ -494,10 +495,10 @@ impl Queues {
                 .await
             {
                 keys.extend(offer.primary_rows);
-                // A row is normally offered by its primary (its first reachable owner), but the
-                // primary may briefly miss a new job. A take that does not wait therefore uses the
-                // other owners' offers at once. A long poll uses such an offer only if the row has
-                // been ready for a while.
+                // A row is normally offered by its primary (its first reachable owner). The other
+                // owners offer it as a fallback, because the primary may not have received a new
+                // job yet. A take that does not wait uses fallback offers at once. A long poll uses
+                // one only if the primary has had time to offer the row.
                 fallback_offers.extend(offer.fallback_rows.into_iter().filter(|(_, ready_ms)| {
                     !is_long_poll || due::should_handle(*ready_ms, now_ms, false)
                 }));

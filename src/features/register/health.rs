@@ -1,6 +1,6 @@
-//! Reports on registers in metrics, an alarm and the support bundle. A register is a set of named
-//! locks, called ids. One program at a time may hold an id and save state under it. The alarm
-//! reports saves that were refused because the program no longer held the id.
+//! Reports on registers in metrics, an alarm and the support bundle. A register is a set of locks,
+//! each identified by an id. Only a lock's holder may save state under it. The alarm reports saves
+//! that were refused because the program no longer held the lock.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
-//! Tracks the client programs that use registers. A register is a set of named locks, called ids. A
-//! *session* is one run of a program. Before a session may hold ids, it is *enrolled* in the
-//! control state, which is the cluster's Raft-replicated metadata.
+//! Tracks the client programs that use registers. A register is a set of locks, each identified by
+//! an id. A *session* is one run of a program. Before a session may hold locks, it is *enrolled* in
+//! the control state, which is the cluster's Raft-replicated metadata.
 //!
 //! Only the Raft leader receives the programs' heartbeats. Each node caches the leader's list of
-//! programs. Without the cache, every lookup of an id and every attempt to acquire a held id would
-//! need a request to the leader.
+//! programs. Without the cache, every lookup of a lock and every attempt to acquire a held lock
+//! would need a request to the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,7 +81,7 @@ impl ProgramList {
         })
     }
 
-    /// Chooses which running program should be the next holder of the id at `key`. The current
+    /// Chooses which running program should be the next holder of the lock at `key`. The current
     /// holder is excluded. The choice uses rendezvous hashing of program names, not of session ids,
     /// so it stays the same when a program restarts.
     pub(super) fn next_holder(
@@ -202,7 +202,7 @@ impl ProgramDirectory {
     }
 
     /// Enrols the session in the control state. This must happen before the session is stored as
-    /// the holder of any id.
+    /// the holder of any lock.
     pub(super) async fn enrol(
         &self,
         session: &ProgramSession,
@@ -234,7 +234,7 @@ impl ProgramDirectory {
         Ok(())
     }
 
-    /// Checks whether an id's holder is still alive. If its heartbeats have timed out, asks the
+    /// Checks whether a lock's holder is still alive. If its heartbeats have timed out, asks the
     /// leader to end its session. Returns the milliseconds since its last heartbeat, or `None` if
     /// the session has ended.
     pub(super) async fn check_holder_liveness(

@@ -1,6 +1,6 @@
-//! A register is a set of named locks, called ids. One program at a time may hold an id and save
-//! state under it. A save with an outdated fencing token is refused. This module stores the data of
-//! such saves (*refused states*), and lets an operator restore or discard them.
+//! A register is a set of locks, each identified by an id. Only a lock's holder may save state
+//! under it. A save with an outdated fencing token is refused. This module stores the data of such
+//! saves (*refused states*), and lets an operator restore or discard them.
 //!
 //! A refused state is stored under the key `HASH/FENCE-DIGEST`, and `FENCE-DIGEST` is its name.
 //! `HASH` is a hash of the id; the id itself could make the key too long. `FENCE` is the fencing
@@ -251,8 +251,8 @@ impl Registers {
     }
 
     /// Makes a refused state the id's current state. The previous state becomes a refused state.
-    /// Also releases the id, because the holder's next save would undo the restore. Fails with
-    /// [`Refusal::ConditionFailed`] if the id's ETag does not match `if_match`.
+    /// Also releases the id's lock, because the holder's next save would undo the restore. Fails
+    /// with [`Refusal::ConditionFailed`] if the id's ETag does not match `if_match`.
     pub async fn restore_refused_state(
         &self,
         caller: &Caller,

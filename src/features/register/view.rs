@@ -1,6 +1,6 @@
-//! Reads and lists the ids of a register, for the API, the console and the CLI. An id is a named
-//! lock with saved state. One client program at a time may take (acquire) an id, and is then its
-//! holder.
+//! Reads and lists the locks of a register, for the API, the console and the CLI. Each lock is
+//! identified by an id, and may have saved state. One client program at a time may take (acquire) a
+//! lock, and is then its holder.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,11 +1,10 @@
-//! Computes the hourly delivery report, or *balance*, of a sink. A sink delivers a bucket's changes
-//! from a change log to an external receiver. For each hour, the balance counts the changes that
-//! are delivered, waiting, parked (set aside for an operator) or dropped.
+//! Computes a sink's hourly delivery report (`hourly_balance`). A sink delivers a bucket's changes
+//! from a change log to an external receiver. For each hour, the report counts the changes that are
+//! delivered, waiting, parked (set aside for an operator) or dropped.
 //!
 //! The inputs are the log's entry ids and the saved delivery progress, both read from a quorum.
 //! Progress is saved per *segment*: the part of a log for one partition and one hour. The entries'
-//! bodies are not needed, so the balance also covers delivered entries that have since been
-//! removed.
+//! bodies are not needed, so the report also covers delivered entries that have since been removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -28,7 +27,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// A balance is computed in chunks of this many hours.
+/// A report is computed in chunks of this many hours.
 const HOURS_PER_READ: usize = 24;
 const SPAN_HOURS_MAX: u64 = 92 * 24;
 const PAGE_IDS_MAX: usize = 100_000;
@@ -152,8 +151,8 @@ impl SinkService {
         Ok(entries_by_segment)
     }
 
-    /// Returns the balance of each hour in which the sink had changes. Never returns a partial
-    /// balance; it fails instead.
+    /// Returns the delivery counts of each hour in which the sink had changes. Fails rather than
+    /// return incomplete counts.
     pub async fn hourly_balance(
         &self,
         sink_name: &str,

@@ -102,8 +102,8 @@ impl<'e> Event<'e> {
         };
         let declares_json = is_json_type(content_type);
 
-        // A content type such as `application/x-ndjson` has "json" in its name but is not JSON. The
-        // event keeps that content type, and carries the value as a string.
+        // Some content types, such as `application/x-ndjson`, have "json" in their name but are not
+        // JSON. The event keeps such a content type, and carries the value as a string.
         let is_json_like = !declares_json && content_type.to_ascii_lowercase().contains("json");
         let json = if text.is_some() && coding::may_be_json(content_type) && !is_json_like {
             JsonPortability::classify(body)
@@ -138,9 +138,10 @@ impl<'e> Event<'e> {
     }
 }
 
-/// Returns the time of an event: normally the version's timestamp, but the logging time if that
-/// timestamp is in the future. A key's timestamps never decrease. One write from a node with a fast
-/// clock therefore also gives the key's later versions future timestamps.
+/// Returns the time of an event, which is normally the version's timestamp. If that timestamp is
+/// later than the logging time by more than the allowed clock skew, returns the logging time. This
+/// can happen after a write from a node with a fast clock: a key's timestamps never decrease, so
+/// the key's later versions get future timestamps too.
 fn event_time_ms(change: &LoggedChange) -> u64 {
     let version_time_ms = change.version.written_at_ms();
     let is_in_the_future =

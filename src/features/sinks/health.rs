@@ -173,9 +173,9 @@ impl SinkService {
     }
 
     pub async fn view(&self, name: &str, may_define_sinks: bool) -> Result<SinkView, NodeError> {
-        // Read the sink's state before its backlog. A new sink first copies all existing values
-        // into the log. In the opposite order, the copy could finish between the two reads. The
-        // view would then show a finished copy, with a backlog that lacks the copied values.
+        // Read the sink's state before its backlog. Otherwise a new sink's initial copy of all
+        // existing values could finish between the two reads. The view would then show the copy as
+        // finished, with a backlog that lacks the copied values.
         let (sink, _) = self.find_sink(name).await?;
         Ok(self.build_view(
             name,

@@ -127,15 +127,16 @@ impl OutboxScanner {
         }
     }
 
-    /// Writes the leftovers to the change log. These writes wait for quorums, so they are kept out
-    /// of [`Self::run_scan_loop`]. That loop must not fall behind the feed of changed keys.
+    /// Writes the leftovers to the change log. These writes wait for quorums, so they run
+    /// separately from [`Self::run_scan_loop`], which must keep up with the feed of changed keys.
     pub(super) async fn run_logging_loop(&self) {
         let log_leftover = |key: IndexKey| async move {
             let versions = self.kv.strong().read_outbox(&key).await?;
             let version_count = versions.len() as u64;
 
-            // Call `log_versions` even if the quorum read found no versions. In that case this
-            // node's replica is stale, and the write in `log_versions` updates it.
+            // Call `log_versions` even if the quorum read found an empty outbox. The leftover then
+            // exists only in this node's stale replica, and the write in `log_versions` updates
+            // that replica.
             Box::pin(self.kv.log_versions(&key, versions)).await?;
             self.logged_version_count
                 .fetch_add(version_count, Ordering::Relaxed);

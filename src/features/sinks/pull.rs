@@ -245,8 +245,8 @@ impl SinkService {
                 continue;
             }
 
-            // If the node is down or has lost the lease, report a conflict. The consumer would
-            // retry an "unavailable" error forever.
+            // If the node is down or has lost the lease, retrying the confirmation cannot help.
+            // Report a conflict, because the consumer would retry an "unavailable" error forever.
             let is_node_down = !self.members_up().contains(&node);
             if response == SinkResponse::UnknownLease || is_node_down {
                 let reason = "a machine that held a part of this batch is down or has restarted; those events come again";
@@ -468,8 +468,9 @@ impl SinkService {
         }
 
         if sink_name == SITE_SINK_NAME {
-            // Skip `fill_in_map_records` for the internal sink that replicates to a linked cluster.
-            // That sink reads the current values itself.
+            // The internal sink that replicates to a linked cluster reads each key's current value
+            // itself. It therefore does not need `fill_in_map_records`, which does that for `map`
+            // buckets.
             return changes
                 .into_iter()
                 .map(|(entry, _, change)| (entry, change))

@@ -234,7 +234,7 @@ struct Sender {
     sink_name: String,
     target: PushTarget,
     sizer: BatchSizer,
-    /// The suspects: events whose delivery failed even when they were sent alone. They are retried
+    /// The events whose delivery failed even when they were sent alone. They are retried
     /// separately, so that they do not block other events.
     suspects: Suspects<FeedEntry>,
 }
@@ -482,8 +482,8 @@ impl Sender {
                 Some((_, id)) => format!("{} (event {id})", delivery_result.summary),
                 None => delivery_result.summary.clone(),
             };
-            // Attribute the error to the sinks' background worker. The worker must be named,
-            // because this sender runs in a separate async task.
+            // Record the error under the name of the sinks' background worker. The name must be
+            // passed explicitly, because this sender runs outside the worker's async task.
             tasks::record_error(
                 SinkService::NAME,
                 format!("sink `{}`: {error}", self.sink_name),

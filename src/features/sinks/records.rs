@@ -46,10 +46,13 @@ impl SinkService {
             .cloned()
     }
 
-    /// Reads a record twice, so that at least one event carries the fully merged record. Suppose
-    /// that two nodes each deliver one of two concurrent writes. Each node's first read ensures
-    /// that a quorum stores its own `writes`. Whichever node starts its second read last therefore
-    /// sees both writes.
+    /// Reads a record twice and merges the results. `writes` are the writes whose events this node
+    /// is about to deliver.
+    ///
+    /// Two reads ensure that at least one event carries the fully merged record. Suppose that two
+    /// nodes each deliver one of two concurrent writes. Each node's first read ensures that a
+    /// quorum stores that node's write. The node that starts its second read last does so after
+    /// both first reads, and therefore sees both writes.
     async fn read_record(
         &self,
         bucket: Bucket,

@@ -96,8 +96,9 @@ impl SinkService {
             return Ok(());
         }
 
-        // Catch up with the Raft leader. `bucket` is the id of the restored bucket. That id has a
-        // change log only once this node knows that the restored bucket has replaced the old one.
+        // `bucket` is the id of the restored bucket. This node finds a change log for that id only
+        // once it knows that the restored bucket has replaced the old one. So first catch up with
+        // the Raft leader.
         self.control.raft.catch_up().await?;
         let view = &self.control.view();
         let log_change = |change| self.kv.log_for_all_sinks(view, bucket, change);

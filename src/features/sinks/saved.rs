@@ -99,9 +99,9 @@ impl UndeliveredScan {
 
 impl SinkService {
     /// Returns the next page of undelivered changes, or `None` at the end. Includes parked changes
-    /// (those set aside for an operator). A new sink first copies the bucket's existing values into
-    /// the log. Those entries are omitted, because a restored sink repeats the copy. After an
-    /// error, the scan's position is unchanged.
+    /// (those set aside for an operator). Omits the entries from a full copy of the bucket's
+    /// existing values, because a restored sink makes such a copy again. After an error, the scan's
+    /// position is unchanged.
     pub async fn next_undelivered(
         &self,
         scan: &mut UndeliveredScan,

@@ -136,7 +136,7 @@ impl SinkService {
     }
 
     /// Updates the backlog with the partitions that this node delivers. A partition is delivered by
-    /// its first live replica. Fit (healthy) replicas come first.
+    /// its first live replica, with healthy ("fit") replicas preferred over unhealthy ones.
     fn assign_partitions(&self, started_at: MonotonicTime) {
         let view = self.control.view();
         let members_up = self.members_up();
@@ -154,9 +154,9 @@ impl SinkService {
             };
 
             // Wait `TAKEOVER_DELAY_MS` before delivering a newly assigned partition, so that the
-            // previous delivering node can stop and save its progress. A log that is new to the
-            // backlog counts the delay from this node's start instead. There the delay only gives
-            // this node time to learn which nodes are up.
+            // previous delivering node can stop and save its progress. For a log that is new to the
+            // backlog, count the delay from `started_at`, this node's start. In that case the delay
+            // only serves to let this node learn which nodes are up.
             let deliver_from = if backlog.has_log(log.id) {
                 now
             } else {
@@ -235,8 +235,8 @@ impl SinkService {
     }
 
     /// Returns the full logs, which refuse writes. All logs share one size limit. Once it is
-    /// reached, a log is full if it uses at least `limit / number of logs`. A dead receiver
-    /// therefore blocks writes only to the buckets whose logs have grown large.
+    /// reached, a log is full if it uses at least `limit / number of logs`. If one sink's receiver
+    /// is down and its logs grow, writes to buckets with small logs can therefore continue.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
         let bytes_max = self.log_bytes_max();
         let bytes_by_log = self.lock_backlog().bytes_by_log().clone();
@@ -305,7 +305,8 @@ impl SinkService {
             .await;
     }
 
-    /// Writes the unsaved delivery progress to a quorum. Returns whether all writes succeeded.
+    /// Writes the unsaved delivery progress of up to `SEGMENTS_PER_ROUND` segments to a quorum.
+    /// Returns whether all writes succeeded.
     pub(super) async fn save_progress(&self) -> bool {
         let mut last_save_at = self.save_lock.lock().await;
         *last_save_at = MonotonicTime::now();

@@ -237,10 +237,10 @@ impl SiteService {
                     .read_object_batch(terms, level, keys, BatchSizer::FULL_SIZE)
                     .await;
 
-                // Report the unreadable keys as remaining, so that the caller requests them again.
-                // If no object could be read at all, return the error. The caller then sends
-                // `ReportUnmerged`, which removes those keys from the batch of changes it has
-                // leased.
+                // Report the unreadable keys as remaining, so that the other site requests them
+                // again. If no object could be read at all, return the error. The other site then
+                // sends `ReportUnmerged`, which removes those keys from the batch of changes that
+                // it has leased.
                 let remaining_keys = [remaining_keys, read_failures.keys].concat();
                 match read_failures.error {
                     Some(error) if object_batch.objects.is_empty() => return Err(error),

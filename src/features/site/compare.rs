@@ -78,8 +78,8 @@ impl SiteService {
     }
 
     /// Requests that the other site run the comparison, and waits for the result. This site cannot
-    /// open a connection to the other site. It therefore waits for the other site's next status
-    /// report, and includes the request in the reply.
+    /// open a connection to the other site. The request is therefore sent in the reply to the other
+    /// site's next status report.
     async fn request_comparison(&self) -> Result<Vec<BucketDiff>, NodeError> {
         let request_id = random_u64();
         let started_at = time::mono();

@@ -1,11 +1,12 @@
 //! Transfers changes in one direction between two linked clusters (sites). This code runs on the
 //! site that opens the connections.
 //!
-//! A log batch is a set of leased change log entries, each of which names a key. The current values
-//! of those keys are sent in one or more messages, called object batches. One log batch is
-//! transferred at a time, and log batches shrink on a slow connection. A key that cannot be
-//! transferred is withheld: it is removed from the log batch, so that the other keys can be
-//! confirmed.
+//! There are two kinds of batch. A *log batch* is a set of leased change log entries, each of which
+//! names a key. An *object batch* is one message with the current values of some of those keys.
+//!
+//! One log batch is transferred at a time, and is then confirmed as delivered. Log batches shrink
+//! on a slow connection. A key that cannot be transferred is *withheld*: it is removed from the log
+//! batch, so that the other keys can be confirmed.
 
 use std::time::{Duration, Instant};
 
@@ -39,8 +40,9 @@ pub(super) struct LinkFlow<'s> {
     /// time, so that a lease does not expire on a slow connection.
     lease_duration: Duration,
     /// The other site's purge floors (how far it has purged tombstones), from its last reply. They
-    /// are sent back with each object batch. If the other site has purged more since that reply, it
-    /// refuses the values, because they could revive a deleted key. Used only when sending.
+    /// are sent back with each object batch. If the other site has purged more tombstones since
+    /// that reply, it refuses the batch's values, because one of them could revive a deleted key.
+    /// Used only when sending.
     remote_purge_floors: Option<SitePurgeFloors>,
     /// The id of the log batch that the next fetch confirms. Used only when receiving.
     unconfirmed_batch_id: Option<String>,
@@ -201,7 +203,7 @@ impl<'s> LinkFlow<'s> {
 
     /// Sends one object batch, and returns the keys that the other site requests again. If the
     /// batch may have been too large for the connection, shrinks later batches and clears
-    /// `remote_purge_floors`. That ends the loop in `send_keys`.
+    /// `remote_purge_floors`. Clearing that field ends the loop in `send_keys`.
     async fn deliver(
         &mut self,
         purge_floors: SitePurgeFloors,
@@ -346,9 +348,9 @@ impl<'s> LinkFlow<'s> {
         let started_at = time::mono();
         let reply = self.connection.call(call).await;
         match &reply {
-            // The connection retried this fetch, because the first response was lost. The changes
-            // in that response are still leased, so this reply may be empty. It therefore does not
-            // prove that the current batch size works.
+            // The first response to this fetch was lost, perhaps because it was too large, and the
+            // connection retried. The retry's success does not show that the batch size works: the
+            // lost response's changes are still leased, so this reply may be empty.
             Ok(Reply::Objects { .. }) if self.connection.has_lost_response => {
                 self.unconfirmed_batch_id = None;
                 self.shrink_batches(entries_max);

@@ -105,8 +105,9 @@ pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, Ad
     let validate = |address: &String| {
         let address = address.trim().trim_end_matches('/');
 
-        // Require HTTPS, except for the local host. To do so, put the host on a temporary allowlist
-        // only if the address is HTTPS. The local host passes without an allowlist entry.
+        // Require HTTPS, except for the local host. `Endpoint::new` accepts only the local host and
+        // the hosts on an allowlist. So pass it a list that contains this host only if the address
+        // uses HTTPS.
         let allowlist = host_and_port(address)
             .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
         let is_valid = address.len() <= ADDRESS_BYTES_MAX

@@ -281,10 +281,10 @@ impl SiteService {
                 BucketContents::default()
             };
 
-            // An app that was restored from a backup may write the same keys again, for example if
-            // it numbers them with a counter. It would then overwrite the values that the other
-            // site has received since the backup. A suspended app poses no such risk, because it
-            // does not run until an admin starts it.
+            // An app that was restored from a backup may reuse keys that it wrote after the backup,
+            // for example if it numbers keys with a counter. Linking would then overwrite the
+            // values that the other site holds for those keys. A suspended app poses no such risk,
+            // because it does not run until an admin starts it.
             let state = self.control.state();
             let may_overwrite = !may_merge
                 && !state.sections.site_app_state.is_suspended

@@ -321,9 +321,9 @@ impl SiteService {
             }
         }
 
-        // Changes of `map` buckets are the exception, and are logged after the merge. For these
-        // buckets, a sink reads the merged value when it delivers the change. A crash cannot lose
-        // these log entries, because a retry logs them even if the object is already merged.
+        // Log the changes of `map` buckets only after the merge, because a sink reads the merged
+        // value when it delivers such a change. A crash cannot lose these log entries: a retry logs
+        // a `map` change even if the object is already merged.
         merge_result.merged_count = self
             .log_selected_objects(
                 view,
@@ -338,9 +338,9 @@ impl SiteService {
         merge_result
     }
 
-    /// Validates an object from the other site. Returns `None` if the other site must read the
-    /// object again, because it could revive a deleted value. That is possible if, since the first
-    /// read, this site has purged tombstones or moved the key's partition.
+    /// Validates an object from the other site. Returns `None` if the object could revive a deleted
+    /// value, so that the other site must read it again. That is the case if this site has purged
+    /// tombstones or moved the key's partition since it reported `purge_floors`.
     fn validate_object(
         &self,
         view: &View,

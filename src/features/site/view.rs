@@ -1,6 +1,6 @@
-//! The second site as the API, the console and the CLI show it. A second site is another cluster
-//! with which this one replicates chosen buckets. One site creates an invite, and the other uses it
-//! to create the link.
+//! The types that describe cross-cluster replication in the API, the console and the CLI. A site is
+//! one of two linked clusters that replicate chosen buckets. One site creates an invite, and the
+//! other uses it to create the link.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -103,8 +103,8 @@ pub struct LinkView {
     /// The changes that the other site has yet to send, according to its last status report. Null
     /// if this site only sends, or if no report has arrived.
     pub incoming: Option<Backlog>,
-    /// Always 0. This field counts outgoing changes that were rejected and set aside, but the other
-    /// site never rejects individual changes.
+    /// The number of outgoing changes that were rejected and set aside. It is always 0, because the
+    /// other site never rejects individual changes.
     pub parked: u64,
     #[schemars(transform = schema::time)]
     pub last_contact: Option<String>,

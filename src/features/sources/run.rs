@@ -328,8 +328,8 @@ impl Attempt<'_> {
         let bucket = self.store_rows(scanned_file).await?;
         self.import_state.ends_in_newline = file_info.ends_in_newline() == Some(true);
 
-        // Check for rejected rows after storing. A row can be rejected then, even though it passed
-        // the initial scan of the file.
+        // Check for rejected rows only now, because a row that passed the initial scan of the file
+        // can still be rejected when it is stored.
         let rejected_count = self.run.counts.rejected;
         let failed_check = failed_check
             .or((rejected_count > 0 && !is_approved).then_some(ImportFailure::RejectedRows));
@@ -363,9 +363,10 @@ impl Attempt<'_> {
 
         self.import_state.key_count_before_block = None;
 
-        // Recording the import lets later runs skip an unchanged file. Record it only on a run's
-        // first attempt. During a retry, another node's writes from an earlier attempt may still be
-        // in flight, and could change the bucket after this import.
+        // Recording the import in `imported_file` lets later runs skip an unchanged file. Record it
+        // only if this is the run's first attempt, and any rejected rows were approved. During a
+        // retry, another node's writes from an earlier attempt may still be in flight, and could
+        // change the bucket after this import.
         let is_complete_import =
             self.lease.attempt_number == 1 && (self.run.counts.rejected == 0 || is_approved);
 

@@ -1,6 +1,6 @@
 //! A ledger is the run history of a scheduled task. Its latest rows are stored in the task's state,
 //! with the task's definition. This module copies those rows into an internal bucket for long-term
-//! storage. It reads a ledger from both places.
+//! storage. To read a ledger, it merges the rows from the state and from the bucket.
 //!
 //! A row's key in the bucket is `TASK-ID/POSITION`, where the position is a string that orders the
 //! task's rows. Copying is idempotent: if two successive Raft leaders copy the same row, they write
@@ -138,8 +138,8 @@ impl TaskService {
             }
         }
 
-        // Remove copied rows from the task's state only once several have accumulated. This saves
-        // commits.
+        // Remove copied rows from the task's state only once several have accumulated, because each
+        // removal costs a commit.
         if task.ledger_rows.as_slice().len() >= 2 * LEDGER_ROWS_IN_METADATA {
             dispatcher
                 .commit(

@@ -207,9 +207,9 @@ impl TaskService {
                 Err(NodeError::Control(_)) => {
                     drop(renewer);
 
-                    // The lease has ended. Returning cancels the attempt, so wait one more interval
-                    // first. The attempt's result may be in flight, or the program may be about to
-                    // respond.
+                    // The lease has ended. Returning from this function cancels the attempt. Wait
+                    // one more interval first, because the attempt's result may be in flight, or
+                    // the program may be about to respond.
                     return sleep(HEARTBEAT_INTERVAL).await;
                 }
                 Err(_no_leader) => {}

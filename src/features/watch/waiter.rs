@@ -114,8 +114,9 @@ impl Drop for KeyWaiter {
     fn drop(&mut self) {
         let mut clients = self.watched_bucket.clients.lock();
 
-        // Drop the receiver while holding the lock. If several waiters end concurrently, the last
-        // one then sees a receiver count of zero, and removes the channel.
+        // Drop the receiver now, while the lock is held, by replacing it with a dummy. This ensures
+        // that the last of several concurrently ending waiters sees a receiver count of zero, and
+        // removes the channel.
         drop(std::mem::replace(
             &mut self.latest_read,
             watch::channel(None).1,

@@ -91,8 +91,8 @@ pub(super) fn count_refused_operation(
     }
 }
 
-/// Classifies why a token was refused. Returns `None` if no cause applies, as for the code
-/// `device_blocked`, where an admin has blocked the device on purpose.
+/// Classifies why a token was refused. Returns `None` if no cause applies. An example is the code
+/// `device_blocked`: an admin has blocked that device on purpose.
 fn token_refusal_cause(code: &str, credential: &PresentedCredential) -> Option<RefusalCause> {
     match (code, credential) {
         ("unauthorized", PresentedCredential::NoToken { .. }) => Some(RefusalCause::MissingToken),

@@ -58,8 +58,9 @@ impl WebPort {
     ) -> Option<Self> {
         let node = server.node.clone()?;
 
-        // Two listeners with overlapping addresses cannot share a port, so choose one of them.
-        // Prefer a wildcard address to a specific address, and then HTTPS to HTTP.
+        // Two listeners with overlapping addresses cannot share a port, so only the first of them
+        // is kept. The sort order is: wildcard addresses first and loopback addresses last, then
+        // HTTPS before HTTP, then IPv6 before IPv4.
         let mut candidate_addresses = Vec::from_iter(
             listeners
                 .iter()

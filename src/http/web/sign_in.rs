@@ -6,10 +6,12 @@
 //! private page, 401 -> console /sign-in/app (-> /sign-in) -> /_ringfort/return -> the page
 //! ```
 //!
-//! The 401 and `/sign-in/app` forward the browser with an HTML page, not an HTTP redirect, for two
-//! reasons. If the user arrives by a link in an email, a redirected request would not carry the
-//! `SameSite=Strict` cookie. And the console's `form-action` policy would block a redirect to
-//! another port.
+//! The 401 response and `/sign-in/app` each forward the browser with an HTML page. An HTTP redirect
+//! would fail in two ways:
+//! - If the user arrives by a link in an email, the redirected request would not carry the
+//!   `SameSite=Strict` session cookie.
+//! - The console's content security policy (`form-action`) would block a redirect from the sign-in
+//!   form to another port.
 
 use askama::Template;
 use axum::extract::Request;

@@ -1,6 +1,7 @@
-//! Merges foreign objects into a write quorum of their owners (replicas). An *object* is a key's
-//! whole stored state, with its causal history. A *foreign* object comes from a backup, or from a
-//! linked cluster at a second site. The node that coordinates the merge need not be an owner.
+//! Merges each foreign object into the copies on a write quorum of its key's owners (replicas). An
+//! *object* is a key's whole stored state, with its causal history. A *foreign* object comes from a
+//! backup, or from a linked cluster at a second site. The node that coordinates the merge need not
+//! be an owner.
 
 use std::collections::BTreeMap;
 
@@ -27,10 +28,9 @@ const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 pub struct ForeignObject {
     pub key: IndexKey,
     pub object: Object,
-    /// This cluster's purge floor for the partition: a number that rises when tombstones are
-    /// purged. It is recorded before the object is read from its source. An owner with a higher
-    /// floor has purged tombstones since then. It refuses the object, which could resurrect a
-    /// deleted value.
+    /// The partition's purge floor in this cluster, from before the object was read from its
+    /// source. The floor is a number that rises with each tombstone purge. An owner whose floor is
+    /// now higher refuses the object, because merging the object could resurrect a deleted value.
     pub purge_floor: u64,
 }
 

@@ -1,7 +1,6 @@
 //! Caches the responses to last-write-wins (`lww`) writes that have an `Idempotency-Key`. A retry
-//! gets the original response, even if another write has replaced the value since. The key's stored
-//! state is no substitute for this cache, because it does not show whether the first attempt got a
-//! response.
+//! gets the original response, even if another write has replaced the value since. The cache is
+//! needed because the stored value does not show whether the first attempt got a response.
 
 use std::collections::VecDeque;
 
@@ -11,7 +10,7 @@ use ringfort_store::cache_size;
 use crate::coordinator::CompletedWrite;
 use ringfort_base::id::{BucketId, OpId};
 
-/// The responses take about 1 MiB of memory at this limit.
+/// The maximum number of cached responses. This many take about 1 MiB of memory.
 const RESPONSES_MAX: u64 = 4096;
 
 /// The latest responses, oldest first, keyed by bucket id and operation id. The operation id alone

@@ -24,7 +24,8 @@ use ringfort_store::partition::PendingCommit;
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 
 impl Keys {
-    /// Drives a write to completion, even after its client has got a response or has disconnected.
+    /// Adds a write to the open batch, and spawns the batch's task if the write opened the batch.
+    /// The task completes the write even after the client has its response or has disconnected.
     pub(super) fn replicate(&self, write: Box<CoordinatedWrite>) {
         let Some(new_batch) = self.0.write_batcher.push(write) else {
             return;

@@ -26,9 +26,9 @@ const WAIT_MAX: Duration = Duration::from_millis(2);
 const TARGET_LEN_MAX: usize = 16;
 
 pub(crate) struct Batcher<T> {
-    /// The batch that still accepts requests. The reference is weak, so that only the [`NewBatch`]
-    /// owns the requests. If the Tokio runtime shuts down, it drops the batch's task and so the
-    /// requests. No thread then waits forever for a response.
+    /// The batch that still accepts requests. The reference is weak, so only the [`NewBatch`] owns
+    /// the requests. If the Tokio runtime shuts down and drops the batch's task, the requests are
+    /// dropped too. Their callers therefore do not wait forever for a response.
     open_batch: Mutex<Weak<OpenBatch<T>>>,
     load: Arc<LoadTracker>,
 }
@@ -57,8 +57,8 @@ pub struct NewBatch<T> {
     load: Arc<LoadTracker>,
 }
 
-/// A batch's permit to run, one of [`CONCURRENT_BATCHES_MAX`]. The batch releases the permit by
-/// setting it to `None` once its clients have their responses.
+/// A batch's permit to run, one of [`CONCURRENT_BATCHES_MAX`]. A batch releases the permit by
+/// setting it to `None`, so that the next batch can start.
 pub type BatchPermit = Option<RunningBatch>;
 
 pub struct RunningBatch {

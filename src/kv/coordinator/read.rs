@@ -163,8 +163,8 @@ pub(crate) struct CoordinatedRead {
     bucket_info: BucketInfo,
     view: Arc<View>,
     /// The partition's purge floor at the start of the read. The floor is a number that rises when
-    /// tombstones are purged. Read repair sends this value, and an owner with a higher floor
-    /// refuses the repair.
+    /// tombstones are purged. Read repair sends this value. An owner with a higher floor refuses
+    /// the repair, because the object could resurrect a deleted value.
     purge_floor: u64,
     state_machine: Read,
     /// Whether this read measures which owners are fastest. Only a read that was sent to all owners
@@ -263,9 +263,9 @@ impl CoordinatedRead {
         }))
     }
 
-    /// Whether the read must still be driven. A read ends early if its client disconnects.
-    /// Otherwise abandoned reads could pile up, because the limit on concurrent requests counts
-    /// only connected clients.
+    /// Whether the read must still be driven. A read ends early if its client disconnects before
+    /// getting the result. Such reads could pile up if they kept running, because the limit on
+    /// concurrent requests counts only connected clients.
     fn has_work(&self) -> bool {
         !self.state_machine.is_done()
             && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)

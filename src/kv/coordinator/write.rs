@@ -1,5 +1,5 @@
-//! Coordinates a write. The coordinator first fetches any version that the client has read and this
-//! node lacks. It then creates ("mints") the new version, sends it to all of the key's owners
+//! Coordinates a write. If the client has read versions that this node lacks, this node first
+//! fetches them. It then creates ("mints") the new version, sends it to all of the key's owners
 //! (replicas) at once, and responds when enough of them hold it. The module `batch` sends the
 //! messages.
 //!
@@ -66,9 +66,9 @@ impl Keys {
         &self,
         request: &WriteRequest,
     ) -> Result<LocalWrite, NodeError> {
-        // An `lww` write needs a correct timestamp, and a node cannot verify its clock until it has
-        // reached a peer. So wait for that. An earlier write would fail to get a quorum, but would
-        // still be replicated later, possibly with a wrong timestamp.
+        // An `lww` write needs a correct timestamp, so wait until this node has reached a peer and
+        // verified its clock. Without the wait, the write would get no quorum, but would still be
+        // stored here and replicated later, possibly with a wrong timestamp.
         let needs_other_owners = || {
             self.view()
                 .bucket_info(request.key.bucket())
@@ -177,8 +177,9 @@ impl Keys {
     ///
     /// - A write replaces the versions that the client has read. If the client sent no causal
     ///   context, the write replaces all current versions.
-    /// - An `lww` write needs no fetch, because its timestamp decides what it replaces. Such a
-    ///   write still reads first if a second owner may apply it too (see [`PreWriteRead`]).
+    /// - An `lww` write needs no fetch, because its timestamp decides what it replaces. It still
+    ///   reads first if it is forwarded or has an idempotency key, because a second owner may then
+    ///   apply the same write (see [`PreWriteRead`]).
     /// - A client's condition, such as `If-Match`, is always checked against a quorum.
     async fn read_before_write(
         &self,
@@ -332,13 +333,15 @@ pub struct CoordinatedWrite {
     /// The new version. Every object that is sent to an owner contains this version, or a later one
     /// that replaces it.
     version: Version,
-    /// The new object and its encoding for the journal. The first message reuses that encoding.
+    /// The new object, with the encoding that was written to the journal. The first message to the
+    /// owners reuses that encoding.
     object_and_encoding: Option<(Arc<Object>, EncodedObject)>,
     /// The partition's purge floor from before the outgoing object was read.
     purge_floor: u64,
     /// The highest view index among the owners that refused the write for its stale epoch.
     newest_view_index: u64,
-    /// The journal sync of the newest version. `None` once it has been passed to the batch.
+    /// The step that waits until the newest version is durable in this node's journal. `None` once
+    /// the step has been passed to the batch.
     sync_step: Option<WriteStep>,
     /// The `sync_number` of the newest [`WriteStep::Sync`].
     last_sync_number: u32,
@@ -616,9 +619,9 @@ impl CoordinatedWrite {
         newest_object.filter(|object| object.context.covers(self.version.dot))
     }
 
-    /// Recreates the version with a timestamp above `stamp_to_beat`. Another owner holds a version
-    /// with that timestamp. Despite its higher timestamp, that version may have been written before
-    /// this write, so it must not win.
+    /// Recreates the version with a timestamp above `stamp_to_beat`, the timestamp of a version on
+    /// another owner. That version may have been written before this write, by a node whose clock
+    /// is ahead. It must therefore not win.
     ///
     /// Gives up if the write has a condition, or if the client may have stopped waiting. A client
     /// that stopped waiting may have sent a newer write, which this write must not replace.
@@ -628,9 +631,9 @@ impl CoordinatedWrite {
             || MonotonicTime::now() >= self.request.deadline
             || self.request.update.condition != Condition::None;
 
-        // If this node is no longer an owner, it may have dropped its copy of the key. Recreating
-        // the version would store a new copy. That copy would never be removed, and would block the
-        // purge of the key's tombstone.
+        // Recreate the version only if this node is still an owner. A former owner may have dropped
+        // its copy of the key, and would now store a new one. That copy would never be removed, and
+        // would block the purge of the key's tombstone.
         let is_owner = kv.owns(&self.request.key);
 
         let WriteRequest { key, update, .. } = &self.request;

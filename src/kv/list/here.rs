@@ -35,8 +35,8 @@ const ROWS_BYTES_MAX: usize = 512 * 1024;
 /// that exceeds its share is dropped, and read again when the scan reaches it.
 const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
 /// The minimum number of keys per fetch in a bucket that is partitioned by key prefix. In such a
-/// bucket, consecutive keys often lie in the same partition. The minimum does not apply to the
-/// first fetch from each partition.
+/// bucket, consecutive keys often lie in the same partition, so small fetches would have to be
+/// repeated often. The minimum does not apply to the first fetch from each partition.
 const PREFIX_FETCH_LEN_MIN: usize = 32;
 
 /// Describes what a [`LocalScan`] reads.
@@ -355,7 +355,8 @@ impl PartitionCursor {
 }
 
 /// Whether any of these partitions has changed its owners (replicas) since `layout_version`, a
-/// version of the cluster's partition layout. If so, a scan may be incomplete.
+/// version of the cluster's partition layout. If so, a scan may be incomplete, because a former
+/// owner deletes its copy.
 pub fn has_partition_moved(view: &View, layout_version: u64, partitions: Partitions) -> bool {
     partitions
         .iter()

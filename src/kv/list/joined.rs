@@ -28,8 +28,8 @@ pub struct JoinedWalk {
 }
 
 /// How many rows an unordered walk (see [`JoinedWalk::in_any_order`]) reads in key order, before it
-/// switches to one partition at a time. A small bucket is thus read completely in key order. That
-/// takes one round of requests, instead of one round for each of the 256 partitions.
+/// switches to one partition at a time. A small bucket never reaches the switch. It thus takes one
+/// round of requests, instead of one round for each of the 256 partitions.
 const INITIAL_KEY_ORDER_ROWS: usize = 4000;
 
 enum WalkOrder {

@@ -67,8 +67,8 @@ pub struct Walk {
     unreadable_by_node: BTreeMap<NodeId, Partitions>,
     /// This node's own error, if it could not list some partitions.
     local_error: Option<NodeError>,
-    /// The list request's permit from admission control. Each running scan shares the permit, so it
-    /// stays held even after the client has disconnected.
+    /// The list request's permit from admission control. Each local scan holds a reference to the
+    /// permit, because the scan keeps running after the client has disconnected.
     permit: Arc<Permit>,
     snapshot: Option<Arc<Snapshot>>,
     /// Whether every row of a strong bucket is reread through a Paxos proposal. The proposal
@@ -248,9 +248,9 @@ impl Walk {
             }
 
             if can_continue {
-                // Confirm the rows of a strong bucket through Paxos, unless they come from a
-                // snapshot. In a snapshot, the value with the highest accepted ballot wins, as in
-                // Paxos recovery after a power cut.
+                // Confirm the rows of a strong bucket through Paxos. Rows from a snapshot are not
+                // confirmed: the value with the highest accepted ballot wins, as it would if Paxos
+                // recovered from a power cut at the time of the snapshot.
                 if attempt.kind.is_strong() && self.snapshot.is_none() {
                     self.confirmed_rows = Box::pin(self.take_confirmed_rows(&mut attempt))
                         .await?

@@ -103,8 +103,8 @@ impl Acceptor {
             }
         }
 
-        // The partition may have moved during the wait, and the new owners' copy may lack a vote.
-        // Such a vote must not count towards a majority.
+        // The partition may have moved during the wait, and its new owners may have copied it
+        // before a vote was durable. Such a vote must not count towards a majority.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let finish_vote = |vote: Result<PendingVote, StrongResponse>| match vote {

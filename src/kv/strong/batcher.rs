@@ -114,9 +114,9 @@ impl VoteBatcher {
     }
 }
 
-/// Sends a batch, and passes each vote to its requester. It also reports failed and rejected votes
-/// to the promise cache. The proposer cannot do that, because it often ends before the last vote
-/// arrives.
+/// Sends a batch, and passes each vote to its requester. Also records failing owners and rejected
+/// accepts in `promises`, the cache that lets a proposal skip the prepare round. The proposer
+/// cannot record them, because it often ends before the last vote arrives.
 async fn send_batch(
     acceptor: &Arc<Acceptor>,
     requests: &[VoteRequest],

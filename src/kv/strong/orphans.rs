@@ -1,6 +1,7 @@
 //! Releases an orphaned job of a job queue. A worker's request to take a job may time out, and
-//! still be chosen by Paxos later. The job is then leased to a worker that never received it.
-//! Without a release, the later jobs of its ordered group would be blocked until the lease ends.
+//! still be chosen by Paxos later. The job is then leased to a worker that never received it. If
+//! the job belongs to a group whose jobs run in order, it would block the later ones until the
+//! lease ends.
 
 use std::sync::Arc;
 use std::time::Duration;

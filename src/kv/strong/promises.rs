@@ -13,7 +13,7 @@ use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::paxos::promise::Promise;
 use ringfort_store::cache_size;
 
-/// The cache's capacity. It holds about 70,000 entries that have no `CachedPromise::cell`.
+/// The cache's capacity: enough for about 70,000 entries whose `CachedPromise::cell` is `None`.
 const CACHE_BYTES: u64 = 16 << 20;
 /// The bytes that the cache needs for an entry, in addition to its key and its Paxos state.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
@@ -82,9 +82,9 @@ impl PromiseCache {
     }
 
     /// Forces a prepare round for the key's next proposal. Call this when an owner has promised a
-    /// higher ballot than the cached one. Writes may still succeed on a majority of the other
-    /// owners. But that owner would reject them all until a prepare round raises this node's
-    /// ballot.
+    /// higher ballot than the cached one. That owner would otherwise reject all of this node's
+    /// writes to the key, even though they may succeed on the other owners. The prepare round
+    /// raises this node's ballot.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, PromiseEntry::Revoked);
     }

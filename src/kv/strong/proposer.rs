@@ -107,7 +107,8 @@ struct ProposalState {
     /// Whether the key belongs to a job queue, and holds a single job rather than an ordered group
     /// of jobs.
     is_ungrouped_job: bool,
-    /// The promise to cache if the proposal is chosen.
+    /// The Paxos promise to cache if the proposal is chosen. It lets the key's next proposal skip
+    /// the prepare round.
     promise: Option<CachedPromise>,
 }
 
@@ -130,9 +131,9 @@ struct KeyQueue {
     was_contended: bool,
     /// The owners whose last vote was a failure.
     failing_owners: Owners,
-    /// An owner that refuses a proposal as outdated reports the Raft log index of its cluster
-    /// configuration. This is the highest such index. The next proposal waits until this node has
-    /// applied that index.
+    /// The highest Raft log index of the cluster configuration among the owners that refused a
+    /// proposal as outdated. Before the next proposal, this node waits up to `CHECK_INTERVAL` for
+    /// its own configuration to reach that index.
     required_view_index: u64,
 }
 
@@ -483,10 +484,10 @@ impl KeyQueue {
         }
 
         let is_owner = owners.contains(&self.strong.cluster.identity.node);
-        // A non-owner caches a copy of the key's Paxos state (cell), which a competing proposal can
-        // make stale. A proposal built on a stale copy is rejected. Its retry must then prove that
-        // it had no effect, using the owners' record of the competing proposal. That record is kept
-        // for a limited time, so the copy must expire first.
+        // A non-owner also caches a copy of the key's Paxos state (cell). A competing proposal can
+        // make the copy stale, and a proposal built on it is then rejected. The retry must prove
+        // that the rejected proposal had no effect, using the owners' record of the competing
+        // proposal. The owners keep that record for a limited time, so the copy must expire first.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),

@@ -1,8 +1,9 @@
-//! A TLS verifier that also accepts a self-signed server certificate, if a trusted authority has
-//! the same subject and public key. The standard verifier (webpki) rejects a CA certificate as a
-//! server certificate, but `openssl req -x509` marks every self-signed certificate as a CA.
-//! Accepting a trusted CA certificate is safe, because the holder of its key could issue any
-//! certificate anyway.
+//! A TLS verifier that also accepts a self-signed server certificate, if that certificate is itself
+//! one of the trusted authorities (it has the same subject and public key).
+//!
+//! `openssl req -x509` marks every self-signed certificate as a CA, and the standard verifier
+//! (webpki) rejects a CA certificate as a server certificate. Accepting a trusted CA certificate is
+//! safe, because the holder of its key could issue any certificate anyway.
 
 use std::sync::Arc;
 

@@ -40,9 +40,9 @@ pub(super) async fn open(
     }
 }
 
-/// Sends `request` and returns the response status. The reads cannot consume tunnelled bytes that
-/// follow the response, because the target server sends nothing until the client has sent
-/// something.
+/// Sends `request` and returns the response status. Any bytes that are read after the response head
+/// are discarded. This loses no tunnelled data, because the target server sends nothing until the
+/// client has written to the tunnel.
 async fn send_connect(stream: &mut impl Stream, request: &str) -> Result<u16, ProxyError> {
     stream
         .write_all(request.as_bytes())

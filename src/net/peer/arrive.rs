@@ -31,10 +31,12 @@ use crate::wire::{FrameError, FrameKind, Lane};
 use ringfort_base::id::NodeId;
 use ringfort_base::open_files;
 
-/// The limit on unidentified connections. A guest's connection counts until its join request
-/// arrives. When a whole cluster starts at once, each peer opens four connections, one per lane. At
-/// the limit, an old connection is evicted. It is unlikely to be legitimate, because a legitimate
-/// handshake takes only milliseconds.
+/// The limit on unidentified connections. It leaves room for a whole cluster that starts at once,
+/// in which each peer opens four connections, one per lane. A guest's connection counts toward the
+/// limit until its join request arrives.
+///
+/// At the limit, an old connection is evicted. An old connection is unlikely to be legitimate,
+/// because a legitimate handshake takes only milliseconds.
 pub(crate) const UNIDENTIFIED_CONNECTIONS_MAX: usize = 64;
 
 /// The pause after `accept` fails, for example for lack of file descriptors.
@@ -475,9 +477,9 @@ impl UnidentifiedCaller {
     }
 }
 
-/// Decides whether the authenticated `node` may deliver a crash report. A crash report comes from a
-/// separate process. That process does not count as a new incarnation (process run) of the node, so
-/// it cannot displace the node's current process.
+/// Decides whether the authenticated `node` may deliver a crash report. The report comes from a
+/// separate process on that node. Unlike `check_lane`, this function does not admit the caller as a
+/// new incarnation (process run), because that would disconnect the node's running process.
 fn check_crash_sender(shared: &Shared, node: NodeId) -> Result<Admission, Rejection> {
     match shared.peer(node) {
         Some(peer) if peer.outbound.for_lane(Lane::Bulk).is_cut() => Err((

@@ -12,8 +12,8 @@ use crate::wire::Lane;
 use ringfort_base::time;
 
 /// The step by which a call's timeout is extended on the bulk lane (the connection for large
-/// transfers). Each extension requires that a long frame made progress during the last
-/// `TIMEOUT_EXTENSION`. A frame is long if it takes several socket reads.
+/// transfers). The timeout is extended only if part of a long frame was transferred within this
+/// same duration. A frame is long if it takes several socket reads.
 const TIMEOUT_EXTENSION: Duration = Duration::from_millis(1500);
 /// The limit on the sum of all extensions. It is generous. For example, four partitions may be
 /// transferred at once over a 1 Mbit/s link. Sending one batch of each takes only a seventh of this

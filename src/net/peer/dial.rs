@@ -35,7 +35,8 @@ const REDIAL_DELAY_MAX: Duration = Duration::from_secs(2);
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The delay between the process-wide timer tick and a ping. All periodic tasks wake on that tick.
-/// Without the delay, their work would inflate the measured round-trip time.
+/// A ping sent at the same moment would wait for their work, which would inflate the measured
+/// round-trip time.
 const PING_DELAY_AFTER_TICK: Duration = Duration::from_millis(20);
 
 /// The lane on which round-trip times are measured. Its messages are small and never wait for a

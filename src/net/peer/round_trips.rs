@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// The number of round-trip samples from which the median is computed. A sample is taken every half
 /// second, so these samples span ten seconds. Brief congestion therefore does not move the median.
 const MEDIAN_SAMPLES: usize = 20;
-/// The number of recent samples that are checked for late pings. They span one minute.
+/// The capacity of `RoundTrips::history`, which is checked for late pings: one minute of samples.
 const HISTORY_SAMPLES: usize = 120;
 /// A ping is late if it takes this much longer than the fastest ping. The margin is just below 200
 /// ms, TCP's shortest retransmission timeout, so a retransmitted ping counts as late.

@@ -280,13 +280,14 @@ async fn run_connection(
     disconnect
 }
 
-/// Returns when the peer has been silent for twice `PEER_SILENCE_MAX`. The peer times out sooner,
-/// after one `PEER_SILENCE_MAX`.
+/// Returns when the peer has been silent for twice `PEER_SILENCE_MAX`. The peer, which dialled the
+/// connection, detects silence first, after only `PEER_SILENCE_MAX`.
 ///
 /// On a slow link, the peer's pings wait behind a long frame (one that takes several socket reads).
-/// The peer would then receive no pongs, and consider this node dead. This function therefore sends
-/// unsolicited pongs while a long frame is arriving. It sends none on the lane that measures
-/// round-trip times, because extra pongs would distort the measurement.
+/// The peer would then receive no pongs, and consider this node dead. So while a long frame is
+/// arriving, this function sends an unsolicited pong in each interval in which this node has queued
+/// no other frame. It sends none on the lane that measures round-trip times, because extra pongs
+/// would distort the measurement.
 async fn wait_for_silence(receive_activity: &ReceiveActivity, connection: &Connection, lane: Lane) {
     while receive_activity.idle_time() < 2 * PEER_SILENCE_MAX {
         tick::next(PEER_PING_INTERVAL).await;
@@ -357,8 +358,8 @@ fn handle_frame(
                 Some(request) => {
                     let mut handler = Box::pin(request.run(peer.node, body));
                     match catch_unwind(AssertUnwindSafe(|| handler.as_mut().now_or_never())) {
-                        // The handler finished or panicked. Either way, `RunningRequest` has queued
-                        // a reply.
+                        // The handler finished or panicked. After a panic, dropping
+                        // `RunningRequest` reports the failure to the caller.
                         Ok(Some(())) | Err(_) => {}
                         Ok(None) => task::spawn_handler(lane, handler),
                     }

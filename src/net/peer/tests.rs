@@ -94,9 +94,9 @@ impl Authority {
     }
 }
 
-/// Records what a node receives. The response to a request is its reversed body. The body `panic`
-/// makes the handler panic. The prefix `wait` blocks the handler on `release_gate`, and the prefix
-/// `late` makes the handler yield to other tasks once.
+/// Records what a node receives. The response to a request is its reversed body. If the body is
+/// `panic`, the handler panics. If it begins with `wait`, the handler blocks on `release_gate`. If
+/// it begins with `late`, the handler yields to other tasks once.
 struct RecordingInbox {
     messages: Mutex<Vec<(NodeId, Lane, Vec<u8>)>>,
     duplicate_nodes: Mutex<Vec<DuplicateNode>>,

@@ -1,6 +1,6 @@
-//! Handles two machines that claim the same node id ("twins"). The machine whose process started
-//! later is admitted, and the other machine is refused. The module `incarnations` makes that
-//! choice. This module reports the addresses of both machines to operators.
+//! Reports two machines that claim the same node id, so that operators learn the addresses of both.
+//! The module `incarnations` decides which machine is admitted: the one with the higher incarnation
+//! number, which rises with every start of the node's process.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -77,8 +77,8 @@ pub(super) struct SupersededError {
 }
 
 impl Shared {
-    /// Admits the given incarnation of a peer. If a later incarnation is active, reports the
-    /// duplicate and fails instead. `seen_address` is the address of the given incarnation.
+    /// Admits `incarnation` of a peer, which was seen at `seen_address`. If a later incarnation is
+    /// active, reports the duplicate and fails.
     pub(super) fn admit_incarnation(
         &self,
         peer: &Peer,

@@ -12,8 +12,11 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::trust::{VOUCHERS_MAX, Voucher};
 
 /// The certificates that a peer presented. The first is the peer's own certificate; the handshake
-/// proved that the peer holds its private key. The rest are vouchers. A voucher is a certificate
-/// for a node's key, signed by the member that admitted that node.
+/// proved that the peer holds its private key.
+///
+/// The rest are the peer's admission chain. Each is a `Voucher`: a certificate for a node's key,
+/// signed by the member that admitted that node. If the peer's key is not pinned yet, the chain can
+/// prove it by leading to a pinned key.
 #[derive(Debug)]
 pub struct PresentedCertificates(Vec<Certificate>);
 

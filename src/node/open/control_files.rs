@@ -28,8 +28,8 @@ const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 /// Replaces a cluster member's control directory if it is damaged. At a first start, only removes
 /// any leftover backup copy of the control state.
 ///
-/// Call this before opening `journal/memory`, the file that tracks whether this node has lost data.
-/// This function records in that file that it replaced the directory.
+/// Call this before opening the file `journal/memory`, which tracks whether this node has lost
+/// data. If this function replaces the directory, it records the loss in that file.
 pub(super) fn prepare(
     data_dir: &DataDir,
     identity: &Identity,
@@ -119,9 +119,9 @@ pub(super) fn drop_disputed_buckets(
         return Ok(());
     };
 
-    // `Fork` records the switch to the new history, including that history's generation (each
-    // disaster recovery increments it). If `state` still has a lower generation, the new history
-    // was never stored. Then no bucket id has changed, and nothing needs to be dropped.
+    // `generation` is the generation of the new history; each disaster recovery increments it. If
+    // `state` still has a lower generation, the new history was never stored. Then no bucket id has
+    // changed, and nothing needs to be dropped.
     if state.generation >= generation {
         let store = open_store()?;
         // Use a separate thread, because closing the store waits for the journal and must not block

@@ -14,8 +14,8 @@ use ringfort_store::identity::Identity;
 use ringfort_store::identity::replacement;
 
 /// Returns the nodes that respond at the join token's addresses. Probes only if the token is for
-/// this node's cluster. A member often has such a token, because the token with which it joined may
-/// still be on its command line.
+/// this node's cluster. A member often has such a token, because its original join token may still
+/// be on its command line.
 ///
 /// Fails if a responding node has this node's id: this machine is then a clone of that node.
 pub(super) async fn probe_other_nodes(

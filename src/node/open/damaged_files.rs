@@ -163,9 +163,9 @@ pub(crate) fn open_store(
     Ok((store, recovery_report))
 }
 
-/// A gap is the store's record of a key range that the index may have lost. This function deletes
-/// the gaps of buckets that have a replica on another node, because the refill restores that data.
-/// Buckets without another replica keep their gaps.
+/// Closes the gaps (key ranges that the index may have lost) for the buckets that have a replica on
+/// another node, because the refill restores that data. Buckets without another replica keep their
+/// gaps.
 fn close_refillable_gaps(
     store: &DiskStore,
     state: &State,

@@ -11,9 +11,9 @@ use ringfort_store::marks::MarksFile;
 /// even if one starts just after the other.
 ///
 /// If the directory was restored and the clock was also set back, the number may be too low. The
-/// peers have seen a higher number from an earlier run. So they treat this node as a duplicate
-/// until they have not heard from that run for a minute. They also send it the earlier run's
-/// number, so that it can restart with a higher one (see `Restarts::restart_above_incarnation`).
+/// peers then remember a higher number from an earlier run, and treat this node as a duplicate
+/// until that run has been silent for a minute. They also send the higher number to this node, so
+/// that it can restart above it (see `Restarts::restart_above_incarnation`).
 pub(super) fn next_number(marks: &MarksFile) -> u64 {
     let previous_plus_one = marks.read(|marks| marks.last_incarnation).saturating_add(1);
     previous_plus_one.max(WallTime::now().as_millis())

@@ -9,8 +9,8 @@ use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
 /// How long the alarm lasts after the operating system has refused to start a thread. Even at the
-/// thread limit, refusals are rare, because the existing threads do most of the work. This window
-/// keeps the alarm raised from one refusal to the next.
+/// thread limit, refusals are rare, because new threads are seldom needed. The window must be long
+/// enough to keep the alarm raised between two refusals.
 const THREAD_REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 /// The window over which scheduling delay and CPU throttling are measured.
 const STARVATION_WINDOW: Duration = Duration::from_secs(10);

@@ -9,9 +9,9 @@ use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::state::Run;
 
-/// A source's runs are reported at most once in this interval, unless a run changes unusually many
-/// rows. Without this limit, a source that runs every minute would fill the timeline (the history
-/// of events).
+/// Only one run of a source is reported per interval of this length, unless a later run changes
+/// unusually many rows. Without this limit, a source that runs every minute would fill the timeline
+/// (the history of events).
 const SOURCE_REPORT_INTERVAL_MS: u64 = 3_600_000;
 
 /// The events for the scheduled data changes between two versions of the cluster's metadata.

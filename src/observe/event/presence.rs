@@ -1,6 +1,7 @@
-//! Decides when to log a change in another machine's presence: it went down, came back, or left as
-//! planned. A machine is logged as down only when the alarm `member_down` is raised. So nothing is
-//! logged for a machine that is merely slow, or that starts at the same time as this machine.
+//! Decides when to log a change in another machine's liveness (`PresenceChange`): it went down,
+//! came back, or left as planned. A machine is logged as down only when the alarm `member_down` is
+//! raised. So nothing is logged for a machine that is merely slow, or that starts at the same time
+//! as this machine.
 
 use std::collections::BTreeMap;
 

@@ -196,8 +196,9 @@ pub fn compile_regex(pattern: &str) -> Result<meta::Regex, SearchError> {
     })
 }
 
-/// Returns two lines: the record as `ringfort logs` shows it, and as the web console shows it. A
-/// search therefore finds text that was copied from either display.
+/// Returns the text in which a phrase is searched. It has two lines: the record as `ringfort logs`
+/// shows it, and as the web console shows it. A user can therefore search for text that was copied
+/// from either display.
 fn display_text(record: &LogRecord) -> String {
     let format_field = |(name, value)| format!(" {name}={value}");
 
@@ -235,7 +236,8 @@ fn word_prefilter(text: &str) -> Result<Option<meta::Regex>, SearchError> {
 }
 
 /// Builds a prefilter that searches JSON-encoded lines for the literal prefix of `pattern`. Returns
-/// `None` if there is no such prefix, or if JSON escaping could change it.
+/// `None` if there is no such prefix. Also returns `None` if any part of `pattern` might stand for
+/// a character that JSON escapes, such as a quote.
 fn regex_prefilter(pattern: &str) -> Option<Prefilter> {
     let mut is_after_backslash = false;
     for c in pattern.chars() {

@@ -1,6 +1,7 @@
-//! Merges the log lines of several nodes into one page, in causal order. A node that stops its
-//! search early reports the timestamp that it reached. The page covers only the time range that
-//! every node has searched, so continuing from the page's cursor skips no line.
+//! Merges the log lines of several nodes into one page, in causal order. A node may stop its search
+//! early, and then reports the timestamp that it reached. The page covers only the time range that
+//! every node has searched. Otherwise the next page would start beyond lines that such a node has
+//! not returned yet.
 
 use crate::logline::LogRecord;
 use ringfort_base::sort;

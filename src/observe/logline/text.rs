@@ -54,8 +54,8 @@ pub fn escape_unsafe(text: &str) -> String {
     escaped_text
 }
 
-/// Escapes all strings of a log record. Older releases quoted request data in some messages, and
-/// that data is removed.
+/// Escapes unsafe characters in all strings of a log record. Also removes the request data that
+/// older releases quoted in some alarm messages.
 pub fn sanitize_record(mut record: LogRecord) -> LogRecord {
     migrate::quotes::remove_from_alarm(&mut record.message);
     let fields = record

@@ -1,7 +1,7 @@
 //! Groups symptoms by their cause. A symptom is either a fault (calls that fail or are slow) or a
 //! lasting change of a rate. The type [`Trend`] represents both. Symptom A explains symptom B if
-//! B's component uses A's component, and their start times (onsets) are compatible. In each group,
-//! the symptom closest to the root cause is called the lead.
+//! B's component depends on A's component, and their start times (onsets) fit that order. Each
+//! group has a primary symptom (`lead`), which is the one closest to the root cause.
 //!
 //! A component is, for example, a bucket, an external server, or an export (a function of the
 //! deployed app). The handler is the export that serves the app's HTTP requests.
@@ -46,9 +46,9 @@ pub fn group_symptoms(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Sym
 
     let mut unmerged_groups: Vec<SymptomGroup> = Vec::new();
     while !symptoms.is_empty() {
-        // Start at the most informative symptom and follow its causes. Causes can form a cycle, for
-        // example if a worker enqueues jobs into its own queue. Remove each cause from `symptoms`,
-        // so that the loop still ends.
+        // Start at the most informative symptom, and follow the chain of its causes. Causes can
+        // form a cycle, for example if a worker enqueues jobs into its own queue. The loop ends
+        // even then, because each cause that it finds is removed from `symptoms`.
         let mut chain = vec![symptoms.remove(0)];
         while let Some(index) = chain
             .first()
@@ -140,8 +140,9 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
         )
     });
 
-    // Drop the trends that have ended. If some calls already have a `FAILS` fault, also drop the
-    // trends that merely restate it: a rise in their failures, or a fall in their successes.
+    // Drop the trends that have ended, and those that merely restate a fault. If a `FAILS` fault
+    // already covers the same calls, then a rise in their failures or a fall in their successes is
+    // nothing new.
     let mut trends = trends::find_trends(&traffic.counts);
     trends.retain(|trend| {
         let has_fault = symptoms.iter().any(|symptom| {
@@ -150,8 +151,8 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
         !(has_fault && (trend.series.is_failure() || trend.is_fall()) || has_ended(traffic, trend))
     });
 
-    // Sort changes in request rates first, and changes in the work that the requests trigger after
-    // them.
+    // Within one result category, sort falls first. Then sort by processing stage, so that client
+    // requests come before the work that they trigger.
     sort::by_key(&mut trends, |symptom| {
         (
             symptom.series.result_category(),
@@ -228,7 +229,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // A removed bucket has an empty name in its series. Let that name match any bucket.
+    // The series of a removed bucket has an empty bucket name. Let the empty name match any bucket.
     let is_cause_component = |resource: &Resource| {
         resource.kind == cause_component.kind
             && (resource.name == cause_component.name || cause_component.name.is_empty())
@@ -238,7 +239,8 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         // A failing queue worker affects the processing of jobs, but not their enqueuing.
         ResourceKind::Export => effect.series.activity != JOB_PUTS,
         ResourceKind::Server => true,
-        // A failed request to one of these components affects the app only if the app sent it.
+        // A failed request to one of these components can affect the app only if the app sent that
+        // request.
         ResourceKind::Bucket | ResourceKind::Document | ResourceKind::Class => {
             cause.series.is_sent_by_app()
         }
@@ -268,9 +270,10 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // The app uses the handler, which uses other components. A 5xx response from the handler counts
-    // as a failure of the app, but not of the handler. The chain of symptoms would then break at
-    // the handler, so treat the handler's dependencies as direct dependencies of the app.
+    // In the graph, the app depends on the handler, and the handler depends on other components. If
+    // the handler returns a 5xx response, only the app's series records a failure. The handler then
+    // has no symptom that could link the app to the failing component. So treat the handler's
+    // dependencies as direct dependencies of the app.
     let handler = ResourceKind::Export.named(HTTP_HANDLER_EXPORT);
     let is_dependency = dependencies
         .dependencies_of(&effect_component)
@@ -414,9 +417,9 @@ impl SymptomGroup {
             );
         }
 
-        // If only rates have changed, a related trend may be the origin, so suspect its resources
-        // too. Skip a falling rate whose processing stage comes after the lead's stage. Such a fall
-        // can only be an effect.
+        // Without a fault, the cause may lie in a related trend rather than in `lead`, so suspect
+        // the resources of related trends too. Exclude a falling rate at a later processing stage
+        // than `lead`, because such a fall can only be an effect.
         if !self.has_fault() {
             let possible_origins = self.related.iter().filter(|trend| {
                 !trend.is_fall() || trend.series.processing_stage() <= series.processing_stage()
@@ -431,8 +434,8 @@ impl SymptomGroup {
         if other.lead.change == FAILS
             || (other.has_fault() && other_series.kind == SeriesKind::Server)
         {
-            // Two failures are related only if they are the same error for the same caller, or if
-            // they began together in the same component.
+            // Merge a failure into this group in only two cases: both leads are the same client
+            // request error from the same caller, or both began together in the same component.
             let is_same_client_error = lead_series.is_error_code()
                 && lead_series.is_client_request()
                 && lead_series.result == other_series.result;
@@ -446,8 +449,8 @@ impl SymptomGroup {
         let has_failing_requests = self
             .symptoms()
             .any(|trend| trend.change == FAILS && trend.series.is_client_request());
-        // Background work (stage 2 or later) can also fall without any failure, because the rate of
-        // an earlier processing stage has changed.
+        // A rate of background work (processing stage 2 or later) can also fall without any
+        // failure. For example, fewer client requests enqueue fewer jobs.
         let is_downstream = lead_series.processing_stage() < other_series.processing_stage()
             && other_series.processing_stage() >= 2;
         if (has_failing_requests || is_downstream)

@@ -45,8 +45,8 @@ pub struct RecentError {
     /// The component that has failed, followed by the components that use it.
     pub resources: Vec<Resource>,
     pub reason: String,
-    /// The number of occurrences. It restarts after 15 minutes without the error. For an import
-    /// source or a task, it is 1 per reporting machine.
+    /// The number of occurrences. The count resets after 15 minutes without the error. For an
+    /// import source or a task, each reporting machine contributes only 1.
     pub count: u64,
     /// The seconds since the error last occurred.
     pub age_s: u64,
@@ -113,9 +113,9 @@ impl Dependencies {
             .any(|(dependent, dependency)| dependent == component || dependency == component)
     }
 
-    /// Returns `component` and all its direct and indirect dependencies. The search stops at a
-    /// queue, because enqueuing a job does not wait for the queue's worker. In this graph, a queue
-    /// has the kind `Bucket`.
+    /// Returns `component` and all its direct and indirect dependencies. The search does not
+    /// continue from a queue to its worker, because enqueuing a job does not wait for the worker.
+    /// In this graph, a queue has the kind `Bucket`.
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
         let mut reachable = BTreeSet::new();
         let mut pending = vec![component];

@@ -1,8 +1,9 @@
-//! Finds faults: calls that fail or have slowed down. Unlike a change of rate, a failure needs no
-//! baseline, so it is detected within half a minute.
+//! Finds faults: calls that fail or have slowed down. A failure is detected within half a minute. A
+//! change of rate takes longer to detect, because it must be compared with a baseline.
 //!
-//! A step is one sampling interval of ten seconds. A period holds the totals of one step; older
-//! periods cover several steps. A run is a sequence of periods that show the same fault.
+//! A step is one sampling interval of ten seconds. A `Period` holds the call totals of one step, or
+//! of several steps for older data. A run (`FaultRun`) is a sequence of periods that show the same
+//! fault.
 
 use super::shift::DAY_S;
 use super::traffic::{Period, Traffic, format_duration};
@@ -22,14 +23,14 @@ const FAILED_SHARE_MIN: f64 = 0.05;
 /// Like [`FAILED_SHARE_MIN`], for attempts to process a job. It is higher because jobs are retried,
 /// so a constant share of failed attempts is normal.
 const FAILED_ATTEMPTS_SHARE_MIN: f64 = 0.25;
-/// The minimum number of failures for a fault. Fewer suffice if most calls fail over several steps.
-/// That exception covers a task that seldom runs.
+/// The minimum number of failures for a fault. There is an exception for background work, such as a
+/// task that seldom runs: fewer failures suffice if most calls fail, in at least three periods.
 const FAILURES_MIN: f64 = 5.0;
 /// A fault has ended once this many failures were expected, but none occurred. For example, if 10 %
 /// of the calls were failing, the fault ends after 40 consecutive successes.
 const EXPECTED_FAILURES_TO_END: f64 = 4.0;
-/// A fault has ended if no calls were made for this long. If three times the usual interval between
-/// failures is longer, that limit applies instead.
+/// A fault has ended if no calls were made for this long. For rare calls the limit is higher: it is
+/// at least three times the usual interval between failures.
 const PAUSE_S_MAX: u64 = 60;
 /// For client requests, a pause of this length always ends a fault, even if the requests are rare.
 const REQUEST_PAUSE_S_MAX: u64 = 300;
@@ -45,10 +46,10 @@ const SLOWDOWN_MS_MIN: f64 = 300.0;
 /// reported.
 const SLOWDOWN_S_MIN: u64 = 50;
 /// The minimum number of slow steps for a slowdown to be certain (see [`Faults::certain`]). The
-/// baseline has up to ten times as many steps.
+/// baseline duration is averaged over up to ten times this number of periods.
 const SLOW_STEPS_MIN: usize = 3;
-/// If calls have no baseline duration to compare with, they count as a possible fault when they
-/// take at least this long. Such slow calls may explain why their callers time out.
+/// The mean duration from which calls count as slow if there is no baseline to compare with. They
+/// are then only a possible fault, which may explain why their callers time out.
 const ALWAYS_SLOW_MS: f64 = 1000.0;
 
 #[derive(Debug, Default)]
@@ -242,9 +243,9 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
     let (last_failure_index, _) = failing_periods().next()?;
     let (third_last_failure_index, _) = failing_periods().take(3).last()?;
 
-    // Estimate the failure share from the latest failures only. An older burst, or the successes
-    // since the last failure, would dilute the share. A fault that has ended would then seem to
-    // continue at a lower rate.
+    // Estimate the failure share from the latest failing periods only. Including the successes
+    // before or after them would lower the estimate. A fault that has ended would then look like an
+    // ongoing fault with a low failure share.
     let last_failing_periods: Period = periods
         .get(last_failure_index..=third_last_failure_index.min(last_failure_index + 30))?
         .iter()
@@ -282,8 +283,8 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
         last_good_age_s = period_before.start_age_s();
     }
 
-    // If every call after the run's first period failed, the outage is complete. Any successes in
-    // the first period preceded the outage, so do not count them.
+    // If every call after the run's first period failed, report a failure share of 100 %. Any
+    // successes in the first period came before the outage, so do not count them.
     let mut total: Period = run.iter().sum();
     if run.len() > 3
         && run

@@ -1,6 +1,6 @@
 //! Stores one machine's history of request outcomes as time series, and merges the histories of all
-//! machines. A history has three resolutions, called tiers. Each tier is a list of time slots.
-//! Merging matches slots by their age, so the machines' clocks need not agree.
+//! machines. A history is stored at three resolutions (`TIERS`). Each tier is a list of time slots
+//! of equal length. Merging matches slots by their age, so the machines' clocks need not agree.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,7 +10,7 @@ use super::{Measure, Series};
 use ringfort_base::checksum;
 use ringfort_base::codec::{self, DecodeError};
 
-/// The sampling interval in seconds, called a step.
+/// The length of one step (sampling interval) in seconds.
 pub const STEP_S: u64 = 10;
 
 /// The maximum number of series that one machine stores. A series with a full history takes 3.4
@@ -87,7 +87,7 @@ impl Slots {
         }
     }
 
-    /// The number of non-zero five-minute slots in the last day.
+    /// The number of non-zero five-minute slots, which cover the last 26 hours.
     fn active_slot_count(&self) -> usize {
         self.0[1].iter().filter(|sum| **sum > 0).count()
     }
@@ -106,9 +106,8 @@ impl Slots {
 }
 
 impl History {
-    /// Records the samples of one step. The clock may have jumped backwards, or forwards by more
-    /// than the history covers. In both cases, the jump is ignored, and `step` is treated as
-    /// directly following the previous step.
+    /// Records the samples of one step. If the clock has jumped backwards, or forwards by more than
+    /// the history covers, `step` is treated as directly following the previous step.
     pub fn record_step(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
         let [.., (steps_per_slot, slot_count)] = TIERS;
         let previous_step = std::mem::replace(&mut self.step, step);
@@ -153,8 +152,8 @@ impl History {
     }
 
     /// Returns whether there is room for another series. Evicts a rarely used series if necessary.
-    /// A series that was used regularly is never evicted, even if it has stopped, because the stop
-    /// may be the problem to report.
+    /// A regularly used series is not evicted even if its requests have stopped, because their
+    /// absence may be the problem to report.
     fn make_room(&mut self) -> bool {
         if self.series.len() < SERIES_MAX {
             return true;
@@ -326,8 +325,9 @@ impl MergedHistory {
             let covered_s = points.last().map_or(0, Point::start_age_s);
             let mut older_points = self.points_of_tier(means, tier, 1);
             older_points.retain(|point| point.start_age_s() > covered_s);
-            // The oldest fine points may cover only part of a coarse slot. Replace them with that
-            // whole slot, so that the samples in the rest of the slot are not lost.
+            // A slot of this coarser tier may overlap the oldest points collected so far. Keeping
+            // both would count the overlap twice, and skipping the slot would leave a gap. So
+            // replace those points with the slot.
             if let [newest_coarse_point, _, ..] = older_points.as_slice() {
                 points.retain(|point| point.age_s < newest_coarse_point.age_s);
                 points.extend(older_points);

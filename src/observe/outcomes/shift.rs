@@ -1,7 +1,7 @@
 //! Finds shifts. A shift is a lasting rise or fall of one time series. It must be abrupt,
-//! statistically significant and still ongoing. Ordinary shifts are ignored. A shift is ordinary if
-//! the series had a similar value in the preceding hour, or a similar shift at the same time on an
-//! earlier day.
+//! statistically significant and still ongoing. A shift is ignored as ordinary if the series had a
+//! similar value in the preceding hour, or if it had a similar shift at the same time on an earlier
+//! day.
 //!
 //! A step is one sampling interval of ten seconds. The history has three tiers (0 to 2), whose time
 //! slots span one step, five minutes and one hour. A point is the mean of one or more slots. A
@@ -34,9 +34,9 @@ const G_TEST_PERIODIC_MIN: f64 = 12.0;
 /// The maximum number of points before a shift that form its baseline.
 const BASELINE_POINTS_MAX: usize = 30;
 
-/// A shift eventually becomes the new normal, and is no longer reported. That happens once it has
-/// lasted this many times as long as the series was in use before the shift. For example, a shift
-/// after one day of use is reported for five days.
+/// A shift eventually becomes the new normal, and is no longer reported. For example, if a series
+/// was in use for one day before a shift, the shift is reported for five days. This constant is the
+/// ratio of those two durations.
 const NEW_NORMAL_FACTOR: u64 = 5;
 
 /// One resolution at which a series is examined. Several are needed, because rare events are
@@ -297,8 +297,8 @@ impl ShiftDetector<'_> {
                 || in_use_before_s >= HOUR_S.min(history_before_s / 4))
     }
 
-    /// Whether the series is still at its new value. Points of the coarse tiers show a recovery
-    /// late, so this checks the last minute and the last half hour of tier 0.
+    /// Whether the series is still at its new value. Checks the last minute and the last half hour
+    /// in tier 0, because the coarser tiers would show a recovery too late.
     fn is_ongoing(&self, shift: &Shift) -> bool {
         let latest_points = self.history.points_of_tier(self.means, 0, 1);
         [6, latest_points.len()]
@@ -323,10 +323,11 @@ impl ShiftDetector<'_> {
         let hourly_points = self.points(2, 1);
         let is_yesterday_comparable = points_around(&five_minute_points, DAY_S + shift.age_s)
             .any(|point| shift.resembles_baseline(point));
-        // Days before yesterday have only hourly slots, in which a short shift appears as a small
-        // change. With `slot_s = HOUR_S`, `recurs_in` accepts such a small change as a recurrence.
-        // That is weak evidence, so allow it only if yesterday's traffic is not comparable, for
-        // example because yesterday was a Sunday.
+        // Only hourly slots exist for the days before yesterday, and an hourly mean shows a short
+        // shift as a small change. With `slot_s = HOUR_S`, `recurs_in` accepts such a small change
+        // as a recurrence of the shift. That is weak evidence. So accept it only if yesterday
+        // cannot serve as the comparison, for example because it was a Sunday with different
+        // traffic.
         let slot_s = if is_yesterday_comparable {
             FIVE_MINUTES_S
         } else {
@@ -351,9 +352,10 @@ impl ShiftDetector<'_> {
         const HOURS_PER_WEEK: usize = 7 * 24;
         let hourly_points = self.points(2, 1);
 
-        // A nightly job near the edge of a 24-hour window could fall into only one of the two
-        // windows, and look like a shift. So the window that should have the lower mean gets an
-        // extra hour at each end. The job can then hide a shift, but cannot cause a false one.
+        // This compares the means of two 24-hour windows. A nightly job near their edges could fall
+        // into only one of them, which would look like a shift. So extend one window by an hour at
+        // each end: the recent window when testing for a fall, and the earlier window for a rise.
+        // The job can then hide a shift, but cannot cause a false one.
         let (recent_hours, earlier_hours) = if direction == Direction::Down {
             (0..26, 1..25)
         } else {
@@ -444,8 +446,8 @@ impl Shift {
             return false;
         };
 
-        // Average over a long window. In a short window, a normal gap between rare events would
-        // look as if the series had stopped before.
+        // Average over a long window. With a short window, a normal gap between rare events would
+        // count as a precedent for a complete stop.
         let window_s = (self.age_s / 2).min(self.baseline_s);
         let window_len = usize::try_from(window_s.div_ceil(span_s))
             .unwrap_or(usize::MAX)

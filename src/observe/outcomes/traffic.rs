@@ -12,8 +12,8 @@ pub struct Traffic {
     pub counts: MergedHistory,
     /// The summed durations of each series, in milliseconds.
     pub durations: MergedHistory,
-    /// How many seconds back every machine's history has durations. Older releases recorded only
-    /// counts.
+    /// The number of past seconds for which all machines have recorded durations. The counts may
+    /// reach back further, because older releases recorded no durations.
     pub durations_covered_s: u64,
 }
 

@@ -14,18 +14,17 @@ use ringfort_proto::resource::{CallerLabel, Resource};
 /// resource. With more tokens, each probably belongs to one device, which may just be switched off.
 const MONITORED_TOKENS_MAX: usize = 3;
 
-/// The minimum number of failures in a flood. A flood means that a large share of the requests gets
-/// the same bad result.
+/// The minimum number of failures for `find_flood` to report a high failure share.
 const FLOOD_FAILURES_MIN: f64 = 20.0;
-/// The minimum number of misses (requests for items that do not exist) in a flood. The threshold is
-/// higher, because misses are often normal.
+/// Like `FLOOD_FAILURES_MIN`, for misses (requests for items that do not exist). It is higher,
+/// because misses are often normal.
 const FLOOD_MISSES_MIN: f64 = 60.0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trend {
     pub series: Series,
     /// The kind of change: `rose`, `began`, `fell`, `stopped`, `fails`, `slowed` or `floods`.
-    /// `floods` means that a large share of the requests gets the same bad result.
+    /// `floods` means that a large share of the requests gets the same failure or miss.
     pub change: &'static str,
     pub text: String,
     pub resources: Vec<Resource>,
@@ -93,9 +92,9 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
         measure: series.measure,
         in_use_s,
     };
-    // For a backlog, the whole history is a valid baseline, including the zeros before its first
-    // item. For other series, the baseline begins with the first such request, whatever its result
-    // was.
+    // Limit how far back the baseline for a rise reaches. For a backlog, the whole history is
+    // valid, including the zeros before its first item. For any other series, the baseline begins
+    // when these requests were first sent, with any result.
     let baseline_limit_s = if category == ResultCategory::Backlog {
         history.covered_s()
     } else {
@@ -222,8 +221,8 @@ fn trends_across_callers(history: &MergedHistory, reported_trends: &[Trend]) -> 
         .collect()
 }
 
-/// Finds a flood: a large share of the requests gets the same failure or miss. A flood needs no
-/// change of rate, so this also finds clients that have failed since their first request.
+/// Finds a high share of requests that get the same failure or miss. The rate need not have
+/// changed, so this also finds clients that have failed since their first request.
 fn find_flood(
     history: &MergedHistory,
     series: &Series,
@@ -231,8 +230,8 @@ fn find_flood(
     all_results_means: &SlotMeans,
 ) -> Option<Trend> {
     let (share_min, count_min) = match series.result_category() {
-        // Some clients try a create-if-absent write before each update. That write fails for an
-        // existing key, so a failure share of one half is normal for them.
+        // Some clients try a create-if-absent write before each update. For an existing key, that
+        // write fails and the update succeeds. So half of their writes normally fail.
         ResultCategory::Failed if series.result == "condition_failed" => (0.6, FLOOD_FAILURES_MIN),
         ResultCategory::Failed => (0.45, FLOOD_FAILURES_MIN),
         // Report only misses that began in the last day. Older misses count as normal polling for
@@ -250,8 +249,8 @@ fn find_flood(
         }
     };
 
-    // Returns a run: the latest consecutive points in which this result makes up at least
-    // `share_min` of all results. Each point is paired with the point for all results.
+    // Returns the latest consecutive points in which this series makes up at least `share_min` of
+    // the requests. Each pair holds this series' point and the total over all results.
     let run_at_resolution = |(tier, slots_per_point)| -> Vec<(Point, Point)> {
         let point_pairs = history
             .points_of_tier(means, tier, slots_per_point)

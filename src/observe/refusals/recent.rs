@@ -26,8 +26,8 @@ const CLUSTER_FAULT_PERCENT: u64 = 5;
 /// The share of refused requests that raises an alarm if the clients are at fault. It is higher
 /// than [`CLUSTER_FAULT_PERCENT`], because some programs routinely request missing keys.
 const CLIENT_FAULT_PERCENT: u64 = 50;
-/// The maximum number of distinct error codes counted in one step. Refused tokens are exempt from
-/// this limit.
+/// The maximum number of distinct error codes counted in one step. Refusals because of a token are
+/// exempt from this limit.
 const CODES_MAX: usize = 8;
 /// The maximum number of client addresses per code and step. This keeps the window below 400 KiB.
 const ADDRESSES_MAX: usize = 64;
@@ -100,7 +100,7 @@ pub struct RefusedShare {
     pub code_stats: RefusalStats,
 }
 
-/// Refused tokens that justify an alarm.
+/// Refusals because of a token, in numbers that justify an alarm.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RefusedTokens {
     pub count_by_cause: BTreeMap<RefusalCause, u64>,

@@ -104,9 +104,9 @@ impl ActionEffects {
     }
 }
 
-/// Finds a resource through which `change` may have caused a problem. The change must have altered
-/// the resource, and `problem_resources` must contain it. `code` is the problem's alarm code, if
-/// there is an alarm.
+/// Finds a resource that `change` has altered and that is among `problem_resources`. If there is
+/// one, the change may have caused the problem. `code` is the problem's alarm code, if there is an
+/// alarm.
 pub fn find_implicated_resource(
     change: &EventFacts,
     problem_resources: &[Resource],
@@ -124,8 +124,8 @@ pub fn find_implicated_resource(
     // The `AccessRefused` alarm can result only from a change to a token or a fleet (a group of
     // devices), not from a change to a bucket.
     let is_relevant = |kind: &ResourceKind| {
-        // `Action::Change` on a fleet removes none of its signing keys or access rules, so it
-        // cannot cause a token to be refused.
+        // `Action::Change` removes none of a fleet's signing keys or access rules, so it cannot
+        // cause the fleet's devices to be refused.
         let changes_access = *kind == ResourceKind::Token
             || (*kind == ResourceKind::Fleet && action != Action::Change);
         code != Some(Code::AccessRefused) || changes_access

@@ -19,8 +19,8 @@
 //! The parentheses give sizes in bytes. Numbers are little-endian. `by` (the author), `from` (the
 //! address) and `what` (the description) are strings, each preceded by its length in 8 bytes. A
 //! missing address is an empty string. The hash does not cover the entry's machine-readable
-//! [`AuditRecord`], which older releases lack. Those releases can thus still verify the chain, and
-//! earlier exports of the log stay valid.
+//! [`AuditRecord`]. Older releases, which do not know these records, can thus still verify the
+//! chain, and earlier exports of the log stay valid.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;

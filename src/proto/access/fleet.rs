@@ -395,8 +395,8 @@ pub struct RateLimiter {
 
 impl RateLimiter {
     /// Admits and counts the requests if the device is within its rate. Otherwise returns the
-    /// seconds to wait, and counts nothing. An admitted batch may exceed the burst allowance, so
-    /// that even a large batch is admitted eventually.
+    /// seconds to wait, and counts nothing. `request_count` does not affect the decision, because a
+    /// batch larger than the burst allowance would otherwise never be admitted.
     pub fn admit(&mut self, request_count: u64, rate: u32, now_us: u64) -> Result<(), u64> {
         if let Some(excess_us) = self.busy_until_us.checked_sub(now_us + BURST_US) {
             return Err(excess_us / 1_000_000 + 1);
@@ -445,8 +445,8 @@ impl WriteQuotaLimiter {
         Ok(())
     }
 
-    /// Counts bytes that have already been written. The excess over the quota is capped, so that
-    /// the device is blocked for at most an hour.
+    /// Counts bytes that have already been written. This call raises the count to at most twice the
+    /// quota. One quota drains per hour, so these bytes block the device for at most an hour.
     pub fn charge_after_write(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
         // Admitting 0 bytes only drains the leaky bucket.
         let _admit_result = self.admit(0, bytes_per_hour, now_ms);

@@ -17,8 +17,9 @@ const PRODUCT_NAME: &str = "ringfort";
 /// added at its ends, as in `summer2026!`.
 const AFFIX_CHARS_MAX: usize = 5;
 
-/// The alphabet, the digits and the keyboard rows. A *walk* is a run of consecutive characters from
-/// one of these sequences, such as `cdef` or `rewq`. Walks are easy to guess.
+/// The alphabet, the digits and the keyboard rows. A keyboard *walk* is a run of consecutive
+/// characters from one of these sequences, in either direction, such as `cdef` or `rewq`. Walks are
+/// easy to guess.
 const WALK_SEQUENCES: [&str; 6] = [
     "abcdefghijklmnopqrstuvwxyz",
     "01234567890",

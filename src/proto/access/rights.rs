@@ -212,9 +212,10 @@ impl From<Vec<Scope>> for Rights {
 
 /// One element of the serialized form of [`Rights`]. Variants are appended, never reordered.
 ///
-/// Releases from before areas existed store a list of `Scope`. The scopes that they know therefore
-/// have the same variant numbers here as in `Scope`. Such a release fails to decode a token that
-/// has areas. That is intended: ignoring the areas would grant access to all data.
+/// Older releases have no areas, and store a token's rights as a list of `Scope`. To stay
+/// compatible, the variants before `Area` have the same numbers as in `Scope`. An older release
+/// fails to decode a token that has areas. That is intended: ignoring the areas would grant access
+/// to all data.
 #[derive(Serialize, Deserialize)]
 enum Right {
     DeviceRead,

@@ -2,9 +2,9 @@
 //! those, the wait doubles with each failure, up to a cap. Nobody is locked out for longer than the
 //! cap. A period without failures resets the count.
 //!
-//! An attempt counts as a failure before it runs. Otherwise an attacker could start many attempts
-//! in parallel before the first failure is counted. If the attempt succeeds or never runs, the
-//! caller takes the failure back with `refund_attempt`.
+//! Each attempt is counted as a failure in advance, before it runs. Otherwise an attacker could
+//! start many attempts in parallel before the first failure is counted. If the attempt succeeds or
+//! never runs, the caller takes the failure back with `refund_attempt`.
 //!
 //! Attempts are counted per [`ThrottleKey`]. Times are in milliseconds on a monotonic clock that
 //! the caller chooses.

@@ -7,10 +7,11 @@
 //!
 //! The delivery is conditional: the target key's timestamp must be older than the put's commit
 //! timestamp. If this condition fails, which is unusual, there are two cases:
-//! - The put is superseded (obsolete) if it is left over from an earlier method call or timer run,
-//!   and another writer has changed the key since. An earlier put from the same outbox does not
-//!   count as another writer. That put may have been delivered late, so its value can have a newer
-//!   timestamp although it is older.
+//! - The put is superseded (obsolete), and is not written. This case applies if the put is left
+//!   over from an earlier method call or timer run, and another writer has changed the key since
+//!   the commit. An earlier put from the same outbox does not count as another writer. If that
+//!   earlier put was delivered late, its value has a timestamp after this put's commit, but must
+//!   still be replaced.
 //! - In all other cases, the key's timestamp proves nothing: it may be from the same millisecond as
 //!   the commit, or from a wrong clock. The delivering node reads the key, and checks that the
 //!   object's row is unchanged. This check proves that no later put of the object wrote the key.
@@ -39,9 +40,9 @@ impl PutCommit {
         self.bucket == bucket && self.stamp >= Stamp::after(last_restore_ms, None)
     }
 
-    /// Whether the put is superseded by the target key's version with this timestamp. That is the
-    /// case if the version was written after the commit, or is the put itself. A version with a
-    /// timestamp in the future supersedes nothing.
+    /// Whether the put is obsolete, given the timestamp of its target key's current version. It is
+    /// obsolete if that version was written at or after the commit. This includes a version that an
+    /// earlier delivery of this same put wrote. A timestamp in the future supersedes nothing.
     pub fn is_superseded_by(self, version_timestamp: Stamp, now_ms: u64) -> bool {
         (self.stamp..Stamp::after(now_ms.saturating_add(1), None)).contains(&version_timestamp)
     }

@@ -19,13 +19,13 @@ pub const ALARMS_INDEX: &str = "alarms";
 /// collide with an app's alarm, because alarm names in a manifest cannot start with an underscore.
 pub const REPEATED_FAILURE_ALARM: &str = "_stuck";
 const ALARM_FAILURES_MIN: u32 = 4;
-/// The minimum number of completed calls that an object retains to deduplicate retries. Only calls
-/// with an idempotency (`once`) key are recorded. Further calls are retained if they are younger
-/// than [`DEDUP_WINDOW_MS`] and fit into [`DEDUP_BYTES_MAX`].
+/// How many of its latest calls an object retains to deduplicate retries, whatever their age and
+/// size. Earlier calls are retained while they are younger than [`DEDUP_WINDOW_MS`] and the total
+/// size is within [`DEDUP_BYTES_MAX`]. Only calls with an idempotency (`once`) key are recorded.
 const DEDUP_CALLS_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
-/// The most that one gap between consecutive calls adds to a call's age. The age is the sum of all
-/// gaps from that call until now. Without the cap, an outage, a restore or a clock jump would
+/// A call's age is the sum of the time gaps between consecutive calls, from that call until now.
+/// Each gap is capped at this value. Without the cap, an outage, a restore or a clock jump would
 /// expire the very calls that are about to be retried.
 const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
 const DEDUP_BYTES_MAX: usize = 64 << 10;
@@ -259,8 +259,8 @@ impl ObjectRow {
                     .completed_at_ms
                     .saturating_add(DEDUP_AFTER_REMOVAL_MS),
             ),
-            // If the archive has already expired, it is deleted right after this row is written.
-            // The `max` then schedules a retry, in case that deletion fails.
+            // An archive that has already expired is deleted right after this row is written. The
+            // `max` makes the row due again after a back-off, so that a failed deletion is retried.
             (None, Some(archive)) => Some(
                 archive
                     .newest_call_ms

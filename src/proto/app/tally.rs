@@ -116,8 +116,8 @@ impl CallCounts {
         }
 
         // If processes of the previous version died too, the fault may not be new. Process deaths
-        // then count only under two conditions: at least half of the calls kill a process, and the
-        // death rate has at least doubled. Rates are compared by cross-multiplication.
+        // then count only if at least half of the calls kill a process and the death rate has at
+        // least doubled. Rates are compared by cross-multiplication.
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
         let is_new_fault = previous.process_deaths == 0 || previous.fails_for_only_one_device();
         let most_calls_kill_process = 2 * process_deaths >= calls
@@ -135,8 +135,9 @@ impl CallCounts {
             || 2 * product(calls - failures, previous.calls)
                 < product(previous.calls - previous.failures, calls);
         let is_failing = failures >= FAILURES_MIN && failures * CALLS_PER_TOLERATED_FAILURE > calls;
-        // The message says "own code" because `failures` excludes propagated errors: those that an
-        // HTTP handler only passed on from an app object's method or from an external server.
+        // The message says "own code" because `failures` excludes propagated errors. An error is
+        // propagated if an HTTP handler only passed it on from an app object's method or an
+        // external server.
         (is_failing && is_worse)
             .then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }

@@ -22,9 +22,10 @@
 //! conditional write then proves that the copy was current. If the call writes nothing, a read must
 //! confirm the copy before the response is sent.
 //!
-//! Puts that cannot be delivered stay in the row, as its *backlog*. The object then refuses only
-//! calls whose puts would wait behind the backlog or make it too large. It accepts other calls,
-//! because they may be needed to unblock the delivery.
+//! Puts that cannot be delivered stay in the row, as its *backlog*. A call is then refused only if
+//! its puts would make the backlog too large, or have the same target as an undelivered put (see
+//! `check_backlog` for the exceptions). Other calls are accepted, because they may be needed to
+//! unblock the delivery.
 //!
 //! The driver may give up at any step. The call has then had no effect, unless a write succeeded or
 //! had an unknown outcome.
@@ -198,9 +199,10 @@ impl Turn {
         }
     }
 
-    /// Sets the queue job that makes this call. A job's call may add puts despite a backlog, to
-    /// avoid a deadlock. The backlog may be waiting for room in the job's own queue group, and that
-    /// room becomes free only when the job finishes.
+    /// Sets the queue job that makes this call. Such a call may add puts despite a backlog, because
+    /// refusing it could deadlock. For example, the backlog may be waiting to enqueue into the
+    /// job's own group, which is full. The group gets room only when the job finishes, and the job
+    /// needs this call to finish.
     #[must_use]
     pub fn with_calling_job(self, calling_job: Option<RunningJob>) -> Self {
         Self {
@@ -307,14 +309,14 @@ impl Turn {
         self.is_unconfirmed
     }
 
-    /// Returns the ETag of [`Self::row`], if the object exists.
+    /// Returns the ETag of [`Self::row`], or `None` if no row is stored.
     pub fn etag(&self) -> Option<&String> {
         self.etag.as_ref()
     }
 
     /// Whether an earlier turn committed the put at `index`. Only such a put can be superseded by a
-    /// newer write to its key. The current turn has not responded yet, so its puts count as newer
-    /// than any other write.
+    /// newer write to its key. The current turn's puts cannot: the turn has not responded yet, so
+    /// they may be ordered after every write so far.
     pub fn is_put_from_earlier_turn(&self, index: usize) -> bool {
         !matches!(self.phase, TurnPhase::Committing(_))
             || index + self.new_put_count < self.row.outbox.len()
@@ -339,9 +341,9 @@ impl Turn {
     /// Without this call, a partial failure would cause all puts to be delivered again, which could
     /// run a job twice.
     ///
-    /// A delivered put stays in the row while a later put to the same key is undelivered. The later
-    /// put's delivery needs the earlier put, to tell that put's value from another writer's; see
-    /// [`super::put_order`].
+    /// A delivered put stays in the row while a later put to the same key is undelivered. When the
+    /// later put is delivered, it finds the earlier put's value under the key. Without the earlier
+    /// put, that value would be mistaken for another writer's; see [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.outbox.iter().enumerate();
         let undelivered_puts: Vec<_> = puts
@@ -455,9 +457,9 @@ impl Turn {
         })
     }
 
-    /// Returns the step that runs the method, or first the step that reads the archive if needed.
-    /// Finishes the turn instead if the call is a repeat, no timer is due, or the method cannot
-    /// run.
+    /// Returns the step that runs the method. If the archive is needed and has not been read,
+    /// returns the step that reads it. Finishes the turn without running the method if the call is
+    /// a repeat, no timer is due, or the method cannot run.
     fn run_or_finish(&mut self, now_ms: u64) -> TurnStep {
         if self.archive.is_none() && self.needs_archive() {
             return TurnStep::ReadArchive;
@@ -603,15 +605,17 @@ impl Turn {
 
         match &self.calling_job {
             Some(job) if is_from_target_queue(job) && backlog_bytes <= BACKLOG_BYTES_MAX => Ok(()),
-            // The backlog is full and waits for this job's own queue to drain, so the job might
-            // wait forever. Report the refusal as a failure of the job instead.
+            // The backlog is full, and drains only when jobs of this job's queue finish. So
+            // retrying after `PutsUndelivered` might never succeed. Return `MethodThrew`, which
+            // counts as a failure of the job.
             Some(job) if is_from_target_queue(job) => Err(Refusal::MethodThrew(
                 "the jobs of this queue enqueue more jobs into it than the object can keep"
                     .to_owned(),
             )),
-            // Jobs of other queues may fill only half of the limit, and so may other callers during
-            // a restore. The rest is reserved for jobs of the backlog's target queues, because
-            // those jobs must finish before the backlog can drain.
+            // Jobs of other queues may add any puts up to half of the limit. So may other callers
+            // during a restore. Beyond that, they may add only puts that do not wait behind the
+            // backlog. This leaves room for jobs of the backlog's target queues, which must finish
+            // before the backlog can drain.
             Some(_) if backlog_bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
             None if backlog_bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_delay_ms.is_some() => {
                 Ok(())
@@ -647,8 +651,8 @@ impl Turn {
         };
 
         match archive.plan_maintenance(&self.row, now_ms) {
-            // `Err` means that the archive is unreadable. It is never overwritten. Calls that need
-            // it are refused.
+            // `Err` means that the archive is unreadable. Such an archive is never overwritten, and
+            // calls that need it are refused.
             Ok(Maintenance::None) | Err(_) => TurnStep::End,
             Ok(Maintenance::DropReference) => {
                 self.row.archive = None;
@@ -763,9 +767,9 @@ impl Turn {
 }
 
 /// Derives each job's idempotency key from `origin`, which must uniquely identify the turn. If the
-/// turn is repeated after a restore, its jobs thus get the same ids. Workers drop a job whose id
-/// they have already seen. The job's content is therefore hashed too, so that a job with different
-/// content is not dropped.
+/// turn is repeated after a restore, its jobs thus get the same ids. The job's content is hashed
+/// too, because a repeated turn may produce a different job. That job needs a new id, since workers
+/// drop a job whose id they have already seen.
 pub fn derive_job_keys(puts: &mut [Put], origin: &str) {
     for (index, put) in puts
         .iter_mut()

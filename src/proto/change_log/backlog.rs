@@ -26,8 +26,8 @@ use ringfort_base::id::{BucketId, PartitionId};
 /// Meanwhile the former leader stops and saves its progress.
 pub const TAKEOVER_DELAY_MS: u64 = 2000;
 /// How long a partition is skipped after one of its entries could not be sent. If no entry of a
-/// bucket can be sent, the sender tries and skips each of the bucket's partitions in turn. The
-/// delay is long enough to get through all of them before the first is tried again.
+/// bucket can be sent, the sender fails on each of the bucket's partitions in turn. The delay is
+/// long enough for the sender to try every partition before it returns to the first.
 const PARTITION_BACKOFF_MS: u64 = 5000;
 /// How long an entry is skipped after it has failed in a single-entry batch. This exceeds
 /// [`PARTITION_BACKOFF_MS`], so that the later entries of its partition are sent first.
@@ -73,8 +73,9 @@ pub struct FeedCounts {
     pub waiting_count: u64,
     /// The number of entries that the receiver has rejected.
     pub parked_count: u64,
-    /// The candidates for the oldest waiting entry. The waiting entries of the oldest hour form
-    /// ranges of consecutive numbers, and this is the first entry of each range.
+    /// The entries that may be the oldest waiting entry. Only the oldest hour with waiting entries
+    /// is considered. Its waiting entries form ranges of consecutive numbers, and the first entry
+    /// of each range is a candidate.
     pub oldest_candidates: Vec<EntryId>,
 }
 
@@ -114,7 +115,7 @@ pub struct Backlog {
 impl Backlog {
     /// Replaces the logs and the partitions that this node leads. `led_partitions` holds the time
     /// at which sending may start for each partition. A partition that this node already leads
-    /// keeps its earlier start time.
+    /// keeps its existing start time.
     pub fn update_layout(
         &mut self,
         logs: BTreeMap<BucketId, LogDefinition>,
@@ -431,8 +432,9 @@ impl Backlog {
         Some(&self.leases.get(sink_name)?.get(&lease_id)?.entries)
     }
 
-    /// Takes entries out of a lease and postpones them, so that confirming the lease does not mark
-    /// them as delivered.
+    /// Takes entries out of a lease, so that confirming the lease does not mark them as delivered.
+    /// Also postpones their partitions. An entry that was alone in the lease is skipped for longer
+    /// (`ENTRY_BACKOFF_MS`).
     pub fn withhold(&mut self, sink_name: &str, lease_id: u64, entries: &[FeedEntry], now_ms: u64) {
         if let Some(lease) = self
             .leases

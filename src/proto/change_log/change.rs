@@ -36,7 +36,8 @@ pub struct LoggedChange {
 
 impl LoggedChange {
     /// Creates the change for a write to a map bucket, whose values are records of fields. The
-    /// change holds no value, because the current record is read when the change is delivered.
+    /// change holds a tombstone as a placeholder. It needs no value, because the current record is
+    /// read when the change is delivered.
     pub fn for_map_write(
         key: Blob,
         (stamp, dot): (Stamp, Dot),

@@ -146,7 +146,8 @@ impl<E> Default for Suspects<E> {
 
 impl<E> Suspects<E> {
     /// Adds an entry that has failed. `next_post_ms` is when the back-off after that failure ends.
-    /// Suspects are retried only some time later, so that other entries are sent first.
+    /// The periodic retry is scheduled `SUSPECT_RETRY_INTERVAL_MS` after that time, so that other
+    /// entries are sent first.
     pub fn add(&mut self, entry: E, next_post_ms: u64) {
         if self.entries.len() >= SUSPECTS_MAX {
             self.entries.remove(0);

@@ -73,8 +73,9 @@ impl Segment {
 pub struct EntryId {
     pub segment: Segment,
     /// The node that wrote the entry, and a counter. The writer counts separately for each bucket,
-    /// partition and set of addressees. The id of the logged write is not reused here. Its counter
-    /// also advances for other buckets, which would leave gaps in the entry numbers.
+    /// partition and set of addressees. The logged write has a `Dot` of its own, but that would be
+    /// a poor entry number. Its counter also advances for other buckets, so the entry numbers would
+    /// have gaps.
     pub number: Dot,
 }
 
@@ -205,9 +206,9 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// Returns an entry's term in the hourly checksum, which is the sum of the terms of one hour's
-/// entries. The term is the first four bytes of the SHA-256 of the entry's id. The terms are small
-/// enough for any receiving database to sum without overflow.
+/// Returns an entry's checksum term: the first four bytes of the SHA-256 of the entry's id. The
+/// checksum of an hour is the sum of the terms of that hour's entries. The terms are small enough
+/// for any receiving database to sum without overflow.
 pub fn checksum_term(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()

@@ -18,10 +18,12 @@ const SLOW_BATCH_MS: u64 = BASE_DEADLINE_MS * 2 / 3;
 /// A large entry can make a batch exceed its byte limit. The initial deadline then grows by the
 /// time to send the excess bytes at this speed.
 const EXCESS_BYTES_PER_S: u64 = 4096;
-/// Like [`EXCESS_BYTES_PER_S`], but for the longest deadline: `DEADLINE_MS_MAX` grows by the time
-/// to send the excess bytes at this speed.
+/// The slowest link speed that a large entry is given time for. The longest deadline,
+/// `DEADLINE_MS_MAX`, grows by the time to send the excess bytes (see [`EXCESS_BYTES_PER_S`]) at
+/// this speed.
 const EXCESS_BYTES_PER_S_MIN: u64 = 64;
-/// The most times that the deadline is doubled. More doublings would exceed the longest deadline.
+/// The most times that the deadline is doubled. By then every batch has reached its longest
+/// deadline, so more doublings would have no effect.
 const DEADLINE_DOUBLINGS_MAX: u32 = 7;
 
 /// The size of one batch.

@@ -16,8 +16,9 @@ use crate::sink_id::SinkId;
 use ringfort_base::codec::Blob;
 
 const VERSION: u8 = 1;
-/// The most parking reasons that one segment stores (see [`DeliveryOutcome::Parked`]). If an
-/// entry's reason is not stored, another reason of the same sink is shown.
+/// The maximum number of reasons that one segment stores for its parked entries (see
+/// [`DeliveryOutcome::Parked`]). An entry without a stored reason is shown with the reason of
+/// another entry of the same sink.
 const REASONS_MAX: usize = 16;
 const REASON_BYTES_MAX: usize = 300;
 
@@ -35,11 +36,11 @@ pub enum DeliveryOutcome {
 
 /// A request to resend entries.
 ///
-/// A delivered entry may be resent and then parked. Its outcome cannot show this, because
-/// `Delivered` overrides `Parked`. A second `Resend` therefore records the parking, under the
-/// bitwise inverse of the request id. In that record the fields have another meaning: parking adds
-/// the entry to `completed`, and unparking adds it to `requested`. So an entry is parked while it
-/// is in `completed` but not in `requested`.
+/// This type has a second use: it records that a delivered entry was resent and then parked. The
+/// entry's outcome cannot show this, because `Delivered` overrides `Parked`. Such a parking record
+/// is stored under the bitwise inverse of the resend's request id. In it, `completed` holds the
+/// entries that were parked, and `requested` those that were unparked again. So an entry is parked
+/// while it is in `completed` but not in `requested`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
     requested: EntryNumberSet,

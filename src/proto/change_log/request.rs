@@ -1,8 +1,7 @@
 //! The requests and responses that nodes exchange about sinks. A sink delivers the entries of a
-//! bucket's change log to another system. Each partition's entries are delivered by one node. In
-//! this file, "the receiver" is the node that handles the request, not the other system. A `log`
-//! field is the id of the internal bucket that holds a change log, and a `lease` field is a lease
-//! id. Variants are encoded by position, so append new ones and never reorder.
+//! bucket's change log to another system. Each partition's entries are delivered by one node. A
+//! `log` field is the id of the internal bucket that holds a change log, and a `lease` field is a
+//! lease id. Variants are encoded by position, so append new ones and never reorder.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,16 +16,16 @@ use ringfort_base::id::{BucketId, NodeId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkRequest {
     Status,
-    /// Writes the receiver's unsaved delivery progress to a quorum.
+    /// Writes the responding node's unsaved delivery progress to a quorum.
     SaveProgress,
-    /// Counts the waiting and parked entries in the partitions that the receiver delivers.
+    /// Counts the waiting and parked entries in the partitions that the responding node delivers.
     CountOutstanding {
         /// The id of one sink's subscription to one bucket.
         feed: SinkId,
         log: BucketId,
     },
-    /// Lists the entries that the receiver stores from `first_hour` through `last_hour` (hours
-    /// since 1970).
+    /// Lists the entries that the responding node stores from `first_hour` through `last_hour`
+    /// (hours since 1970).
     ListStored {
         log: BucketId,
         first_hour: u64,
@@ -71,20 +70,21 @@ pub enum SinkRequest {
         after: Option<EntryId>,
         limit: usize,
     },
-    /// Like [`Self::ListParked`], but lists the entries of a lease. A lease that has ended has no
-    /// entries.
+    /// Lists the entries of a lease, with the same response as [`Self::ListParked`]. A lease that
+    /// has ended has no entries.
     ListLeased {
         sink: String,
         lease: u64,
     },
-    /// Lists the next page of the receiver's keys that have an outbox. In a strongly consistent
-    /// bucket, a key's outbox holds the key's changes until they are written to the change log.
+    /// Lists the next page of the responding node's keys that have an outbox. In a strongly
+    /// consistent bucket, a key's outbox holds the key's changes until they are written to the
+    /// change log.
     ListOutboxKeys {
         bucket: BucketId,
         after: Blob,
     },
     /// Merges delivery progress that an operator's command has just saved to a quorum. The progress
-    /// is sent directly, because the receiver's own replica may not have that write yet.
+    /// is sent directly, because the responding node's own replica may not have that write yet.
     MergeProgress {
         segment: Segment,
         progress: DeliveryProgress,

@@ -85,9 +85,10 @@ impl JournalGap {
     }
 }
 
-/// Returns the new id of a refilled journal. A refill copies all writes that were acknowledged
-/// under `previous_id` back from peers. The upper 32 bits are a hash of `previous_id`. The lower 32
-/// bits are random, so a second rollback and refill of the same disk yields a different id.
+/// Returns the new id of a refilled journal. During the refill, the node has recovered from its
+/// peers all writes that it acked under `previous_id`. The new id's upper 32 bits are a hash of
+/// `previous_id`, so that `find_gap` recognizes the journal as the successor. The lower 32 bits are
+/// random, so a second rollback and refill of the same disk yields a different id.
 pub fn refilled_journal_id(previous_id: u64, random: u64) -> u64 {
     predecessor_hash(previous_id) << 32 | random >> 32
 }
@@ -117,8 +118,8 @@ impl JournalPosition {
         })
     }
 
-    /// Whether this position, from an earlier run, exceeds the later run's starting position in the
-    /// same journal.
+    /// Whether `later`, a position from a later run, is in the same journal and began below this
+    /// position.
     fn is_beyond_start_of(&self, later: &Self) -> bool {
         self.journal_id == later.journal_id && self.last_group > later.group_at_start
     }
@@ -225,9 +226,9 @@ pub enum JournalVerdict {
 ///
 /// The node queries every peer that may have recorded a position. After the deadline, responses
 /// from a majority (counting this node) are enough, so a permanently dead peer cannot block the
-/// check. A node gossips its positions soon after each ack. So the check can miss a loss only if
-/// every peer that received the last report is dead. Without a majority the check keeps waiting: no
-/// write could be acked anyway, and an operator must intervene.
+/// check. A node gossips its positions soon after each ack, so several peers usually hold its last
+/// report. The check then misses a loss only if all of those peers are dead. Without a majority the
+/// check keeps waiting: no write could be acked anyway, and an operator must intervene.
 #[derive(Debug, Clone)]
 pub struct JournalCheck {
     local_position: JournalPosition,
@@ -288,9 +289,10 @@ impl JournalCheck {
 /// The node then accepts entries from leaders at or above the safe term, because it has made no
 /// promise in those terms. It rejects a leader below the safe term by responding with a higher
 /// term, as usual in Raft. It neither votes nor stands for election until its last entry has at
-/// least the safe term. The leader that created that entry was elected without this node, so it had
-/// all committed entries, and appended its own after them. So by then this node holds every entry
-/// that was committed earlier.
+/// least the safe term. The leader that created that entry was elected without this node's vote, so
+/// Raft guarantees that it had all committed entries. Its own entries follow them in the log. So
+/// once this node has one of that leader's entries, it also has every entry that was committed
+/// earlier.
 ///
 /// In a group of three voters, the other two must elect that leader. If one of them is permanently
 /// dead, an operator must intervene.

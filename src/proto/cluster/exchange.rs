@@ -67,13 +67,14 @@ pub struct MerkleRoot {
 pub enum CompareMode {
     /// All differing leaves, because no writes are in flight.
     Settled,
-    /// The leaves whose two hashes differ by the same amount in two samples. This mode is for
-    /// partitions with recent writes. A lost write leaves a constant difference, because a write
-    /// that reaches both owners changes both hashes equally.
+    /// The leaves whose delta (one owner's hash minus the other's) is the same in two samples. This
+    /// mode is for partitions with recent writes. A leaf's hash is the sum of its keys' hashes, so
+    /// a write that reaches both owners does not change the delta. A lost write thus shows as a
+    /// constant delta.
     Busy,
-    /// The leaves that differ in both samples, by any amount. This mode finds a lost write even if
-    /// another key in the same leaf always has a write in flight. `Busy` misses such a write,
-    /// because the amount keeps changing.
+    /// The leaves that differ in both samples, by any delta. This mode finds a lost write even if
+    /// another key in the same leaf always has a write in flight. `Busy` misses such a lost write,
+    /// because the leaf's delta keeps changing.
     Thorough,
 }
 
@@ -262,8 +263,8 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         );
     }
 
-    /// Handles both owners' fingerprints from the requested key up to `last_key`, which is `None`
-    /// at the end of the partition.
+    /// Handles one page of both owners' fingerprints. The page covers the keys after `cursor`, up
+    /// to and including `last_key`. `last_key` is `None` at the end of the partition.
     pub fn handle_fingerprints(
         &mut self,
         request_id: u64,
@@ -323,10 +324,9 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
             return;
         }
 
-        // A key that changed on either owner is skipped, because the write may still be in flight
-        // to the other owner. The exception is a partition without recent writes. There the change
-        // usually comes from a repair with a third owner, and no node forwards it to the other
-        // owner. So the key is repaired if it still differs.
+        // Skip a key that changed during the pause, because a write may be in flight. A settled
+        // partition is the exception. There the change is usually a repair from a third replica,
+        // which reaches only one of the two compared owners. So repair the key if it still differs.
         let is_settled = self.mode == CompareMode::Settled;
         self.differing_keys.retain(|key, pair| {
             let Some(current) = fingerprints.get(key) else {

@@ -3,11 +3,11 @@
 //! merged. The `ring` module defines how many are enough. The caller does all I/O and the rate
 //! limiting.
 //!
-//! The first source sends all its objects. The other sources send digests (hashes of their objects)
-//! and then only the objects that differ, so the data crosses the network once. Digests also avoid
-//! a second transfer if the first source fails midway, or if a new phase of the ownership change
-//! restarts the pull. Received objects are merged with local objects and never overwrite them,
-//! because client writes continue during the handoff.
+//! If this node has no data of the partition, the first source sends all its objects. Once this
+//! node has data, a source sends digests (hashes of its objects) and then only the objects that
+//! differ. So each object crosses the network once, even if the first source fails midway or a new
+//! phase of the ownership change restarts the pull. Received objects are merged with local objects
+//! and never overwrite them, because client writes continue during the handoff.
 //!
 //! A source counts as merged once all its objects are durable here. If this node crashes earlier,
 //! it starts the pull again.
@@ -94,8 +94,9 @@ pub struct Pull<K> {
     /// Whether this node already has data of the partition. If so, the pull requests digests first.
     has_local_data: bool,
     /// For each source, the key up to which its data is durable here. A failed copy resumes after
-    /// that key. Resuming misses no write, because the source adopted the new epoch before it sent
-    /// its first page. Since then, every write to the source was also sent to the other owners.
+    /// that key. Resuming misses no new write to a key before the cursor. The source adopted the
+    /// new epoch before it sent its first page, and in that epoch every write is also sent to the
+    /// new owners.
     cursors: BTreeMap<NodeId, K>,
     /// The index of the next source to try, modulo the number of sources.
     next_source_index: usize,

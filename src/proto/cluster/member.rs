@@ -288,9 +288,9 @@ impl Membership {
         }
 
         let mut result = Ok(());
-        // After its goodbye, this node must not rejoin the protocol. So it drops all SWIM packets.
-        // Packets from a peer whose release is too old are dropped too, so that the peer gets no
-        // replies and sees this node as down.
+        // SWIM packets are dropped in two cases. First, this node has sent its goodbye, and must
+        // not rejoin the protocol. Second, the sender's release is too old. That peer then gets no
+        // replies, and sees this node as down.
         let is_unsupported = self
             .last_report_of(from)
             .is_some_and(StatusReport::is_unsupported);
@@ -351,10 +351,10 @@ impl Membership {
         }
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
-            // There is nothing to gossip, so pause this timer. Another timer may be paused already,
-            // because `foca` starts a second gossip timer when it reconnects. Only `foca` knows
-            // which of the two is current, so pass it the displaced timer instead of dropping that
-            // timer.
+            // There is nothing to gossip, so pause this timer. `paused_gossip` may already hold a
+            // timer, because `foca` starts a second gossip timer when it reconnects. That displaced
+            // timer must not be dropped, because only `foca` knows which of the two is current. So
+            // let `foca` handle it.
             if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
                 let _ignored: Result<_, _> = self
                     .swim
@@ -404,10 +404,10 @@ impl Membership {
             .map(|(record, _)| &record.report)
     }
 
-    /// Detects a node that runs with an outdated incarnation number. Returns the highest number
-    /// known for the node, if the node's last message had a lower number. Such a node's messages
-    /// are always ignored, so it must restart with a higher number. `stored_incarnation` is the
-    /// highest number that the caller has recorded for the node, and counts as known.
+    /// Returns the highest incarnation number known for `node`, if the node's last message had a
+    /// lower number. Messages with an outdated number are always ignored, so the node must restart
+    /// with a higher one. The known numbers come from `foca`, from the node's gossip record, and
+    /// from the caller (`stored_incarnation`).
     pub fn higher_incarnation_of(
         &self,
         node: NodeId,
@@ -528,7 +528,7 @@ impl Membership {
             now_ms,
         );
         if was_healthy {
-            // Postpone the next probe only if this node was healthy before the lag. Otherwise
+            // Only the first lag of a healthy node postpones the next probe. If every lag did,
             // repeated lags could postpone the probe for ever.
             self.probes_to_skip = self.health_score;
         }

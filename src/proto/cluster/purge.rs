@@ -15,12 +15,13 @@
 //! was read before the check carries an outdated floor, so every member refuses it. A read after
 //! the check finds the tombstone or nothing.
 //!
-//! The attached floor shows when an object was read, not when it was written. So an owner that has
-//! lost an old live value can still get it back from another owner.
+//! The floor does not block the repair of old values, because the attached floor shows when an
+//! object was read, not when it was written. An owner that has lost an old live value can still get
+//! it back from another owner.
 //!
-//! A node that sees a higher floor adopts it. This can happen before the purge that proposed the
-//! floor has asked the node to agree. The node then refuses that purge, because it agrees only to a
-//! floor above its own. A refused purge removes nothing.
+//! A node adopts any higher floor that it sees. It may thus adopt a purge's new floor from another
+//! member, before that purge's own request arrives. The node then refuses the request, because it
+//! agrees only to a floor above its own. A refused purge removes nothing.
 //!
 //! A purge runs only while the partition's owners are not changing, and only in the partition's
 //! current epoch (ownership version). A new owner need not inherit a floor, because copies read in
@@ -98,9 +99,9 @@ impl PurgeEligibility {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgeFloor {
     current: u64,
-    /// The floor for incoming copies of keys that this node holds. Other keys use `current`.
-    /// Agreeing to a purge raises only `current`, and `enforced` catches up when the purge first
-    /// removes a tombstone on this node.
+    /// The floor that applies to an incoming copy if this node holds the key. For other keys,
+    /// `current` applies. Agreeing to a purge raises only `current`. `enforced` catches up when the
+    /// purge first removes a tombstone on this node.
     enforced: u64,
 }
 
@@ -189,8 +190,9 @@ pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> 
 /// Whether a Paxos proposal may still be running on `cell`, the Paxos state of a strongly
 /// consistent key. Such a cell must not be purged. During a key's first write, the cell has no
 /// value yet and looks like a tombstone. Purging it would raise the partition's highest purged
-/// timestamp, which acts as a Paxos promise for all keys without a cell. That would hide the
-/// outcome of the write, and of other first writes in the partition.
+/// timestamp to the cell's timestamp. For every key without a cell, the highest purged timestamp
+/// acts as the Paxos promise. So raising it would hide the outcome of this write, and of other
+/// keys' first writes in the partition.
 pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()

@@ -1,7 +1,7 @@
 //! Ranks the nodes that a client device can connect to. Nodes in the device's zone rank above all
-//! others. Within each of these two groups, less loaded nodes rank higher. Ties are broken by a
-//! hash of the device address and the node id. So devices spread over the nodes, and each device
-//! returns to the same node.
+//! others. The next criterion is the load: less loaded nodes rank higher. Ties are broken by a hash
+//! of the device address and the node id. So devices spread over the nodes, and each device returns
+//! to the same node.
 
 use ringfort_base::checksum;
 use ringfort_base::id::NodeId;

@@ -1,6 +1,7 @@
 //! Summarises a node's copy of a partition. For each bucket, the summary holds a Merkle tree, a key
-//! count and a byte count. All of these are sums over the stored objects. A write subtracts the old
-//! object's contribution (its [`Footprint`]) and adds the new object's.
+//! count and a byte count. All of these are sums over the stored objects, even the tree's hashes,
+//! which are combined by wrapping addition. So a write just subtracts the old object's contribution
+//! (its [`Footprint`]) and adds the new object's.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,8 +24,8 @@ pub struct Footprint {
     pub value_bytes: u64,
     has_value: bool,
     has_outbox: bool,
-    /// When the object can be purged (deleted from disk) as a tombstone. `None` if only another
-    /// write could make it purgeable.
+    /// The earliest time at which the object can be purged (deleted from disk) as a tombstone.
+    /// `None` if the object cannot become purgeable without another write.
     pub purge_eligibility: Option<PurgeEligibility>,
 }
 
@@ -139,9 +140,10 @@ impl PartitionSummary {
         self.0.binary_search_by_key(&bucket, |entry| entry.id)
     }
 
-    /// Drops the leaves of the smallest bucket if [`TREES_MAX`] buckets already store leaves. The
-    /// smallest bucket is the cheapest to search without leaves. If that bucket grows, the daily
-    /// disk scan (scrub) rebuilds its leaves.
+    /// Drops the leaves of the smallest bucket if [`TREES_MAX`] buckets already store leaves.
+    /// Without leaves, finding the keys that differ between replicas means searching the whole
+    /// bucket, which is cheapest for the smallest bucket. If that bucket grows, the daily disk scan
+    /// (scrub) rebuilds its leaves.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|entry| entry.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self

@@ -21,17 +21,18 @@ pub const REPORT_DELAY_MS_MAX: u64 = 1000;
 /// only if that clock is at most this far from the median.
 const TIMESTAMP_TOLERANCE_MS: u64 = 2;
 
-/// The most that one report may lower the estimate of a peer's clock. The limit applies to reports
-/// that are at most `REPORT_DELAY_MS_MAX` behind the estimate.
+/// The most that a slightly late report may lower this node's estimate of a peer's clock. A report
+/// is slightly late if it is at most `REPORT_DELAY_MS_MAX` behind the estimate.
 const ESTIMATE_DECREASE_MS_MAX: u64 = 10;
 
-/// If the lags of two reports differ by at most this much, both are attributed to the same backward
-/// clock step. A report's lag is how far it is behind the estimate of the peer's clock.
+/// A report's *lag* is how far it is behind the estimate of the peer's clock. If the lags of two
+/// reports differ by at most this much, both are attributed to the same backward clock step.
 const SAME_STEP_TOLERANCE_MS: u64 = 100;
 
 /// Distinguishes a backward step of a peer's clock from a delayed report. A report can be delayed
-/// because either node was paused, for example. If a delay were mistaken for a step, new versions
-/// of values would get lower timestamps than already acknowledged versions.
+/// because either node was paused, for example. Mistaking a delay for a step would set the
+/// cluster's time back. New versions of values would get lower timestamps than already acknowledged
+/// versions.
 #[derive(Debug, Default)]
 pub struct ClockReportFilter {
     /// The clock time in the previous report.
@@ -56,7 +57,8 @@ impl ClockReportFilter {
             return reported_ms;
         };
 
-        // A delay can only make a report too low, so prefer the higher value.
+        // A delay can only make a report too low. So accept a higher report at once, but let a
+        // slightly lower report reduce the estimate only a little.
         let lag_ms = expected_ms.saturating_sub(reported_ms);
         if lag_ms <= REPORT_DELAY_MS_MAX {
             return reported_ms.max(expected_ms.saturating_sub(ESTIMATE_DECREASE_MS_MAX));

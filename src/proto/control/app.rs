@@ -194,8 +194,8 @@ impl State {
             && self.buckets.get(name).is_some_and(is_object_bucket)
     }
 
-    /// Returns the name of one declared bucket that app objects can write to with `put`, if there
-    /// is such a bucket.
+    /// Returns the name of any declared bucket that app objects can write to with `put`. The
+    /// buckets that store the objects themselves are excluded.
     pub fn any_bucket_writable_by_objects(&self) -> Option<&String> {
         let declared_buckets = self.declared_app_buckets()?;
         let accepts_puts = |bucket: &Bucket| {
@@ -311,8 +311,8 @@ impl State {
             return Err(Reason::Full.because(format!("an app has at most {SECRETS_MAX} secrets")));
         }
 
-        // Report a change even if the value is the same. An unchanged result adds no audit entry,
-        // which would reveal that the caller had guessed the secret.
+        // Report a change even if the value is the same. Returning `Unchanged` would add no audit
+        // entry, which would reveal that the caller had guessed the secret.
         match secrets.insert(name, value) {
             Some(_) => Ok(Applied::Changed),
             None => Ok(Applied::Created),
@@ -368,8 +368,9 @@ impl State {
         Applied::Created
     }
 
-    /// Returns the internal bucket in which the app objects of `objects_bucket` archive their older
-    /// idempotency keys. `None` until an object first needs an archive.
+    /// Returns the archive bucket for the app objects in `objects_bucket`. An object records the
+    /// idempotency keys of its calls, and moves the older keys to this internal bucket. `None`
+    /// until an object first needs an archive.
     pub fn archives_bucket_of(&self, objects_bucket: BucketId) -> Option<&Bucket> {
         self.buckets.get(&archives_bucket(objects_bucket))
     }

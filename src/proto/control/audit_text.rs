@@ -124,8 +124,8 @@ impl Command {
     }
 
     /// Whether the command belongs in the access audit log, because it changes who has access or
-    /// with which rights. Users' actions on their own accounts are excluded. If they were included,
-    /// frequent sign-ins would evict the important entries.
+    /// with which rights. Users' actions on their own accounts, such as sign-ins, are excluded.
+    /// They are frequent, and would evict the important entries.
     pub fn concerns_access(&self) -> bool {
         match self {
             Self::AddToken(_)

@@ -19,8 +19,8 @@ use ringfort_base::limits::BUCKETS_MAX;
 
 impl Bucket {
     /// Returns a copy of this bucket with a new definition. Changing the replica count `n` or the
-    /// quorums `r` and `w` may start a transition in `layout`. During the transition, both the old
-    /// and the new values apply.
+    /// quorums `r` and `w` may start a transition in `layout`: a period in which both the old and
+    /// the new values apply.
     pub(super) fn with_definition(
         &self,
         definition: Definition,
@@ -331,10 +331,10 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // `check_not_being_replaced` and `check_not_declared_by_app` need not be gated on the
-        // format level (the cluster-wide version of the data formats). Below level 4 they always
-        // pass, because the state records neither in-place restores nor the app's declared buckets.
-        // So nodes of older releases, which lack these checks, reach the same result.
+        // `check_not_being_replaced` and `check_not_declared_by_app` are unknown to older releases,
+        // yet all nodes still reach the same result. Those releases run only below format level 4
+        // (the cluster-wide version of the data formats). At those levels both checks always pass,
+        // because the state records neither in-place restores nor the app's declared buckets.
         self.check_not_being_replaced(&name)?;
         if let Some(declared_buckets) = self.declared_app_buckets() {
             self.check_not_declared_by_app(declared_buckets, &name)?;

@@ -36,10 +36,10 @@ impl State {
 
     /// Whether a scheduled task must wait until this copy is promoted.
     ///
-    /// Even a task that calls the app's own code must wait. That code may write data and then try
-    /// to contact a server. The contact would fail, and the task would use up its attempts. A task
-    /// without a `call_target` need not wait, because it runs only if an external worker connects
-    /// and claims it.
+    /// Every task with a `call_target` must wait, even if the target is the deployed app's own
+    /// code. That code may write data and then try to contact a server. The contact would fail, and
+    /// the task would use up its attempts. A task without a `call_target` need not wait, because it
+    /// runs only if an external worker connects and claims it.
     pub fn task_awaits_promotion(&self, definition: &Definition) -> bool {
         self.is_restored_copy() && definition.call_target.is_some()
     }

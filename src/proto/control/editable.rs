@@ -116,8 +116,8 @@ impl State {
         match kind {
             Editable::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
             Editable::Fleet => self.fleet_generation(name),
-            // A sink has no id, so use the ids of its feeds (one subscription per bucket). A side
-            // effect is that a sink counts as recreated when its set of buckets changes.
+            // A sink has no id, so use the ids of its feeds (its subscriptions, one per bucket). As
+            // a side effect, a sink counts as recreated when its set of buckets changes.
             Editable::Sink => {
                 let sink = self.sections.sinks.by_name.get(name);
                 let feeds = sink.into_iter().flat_map(|sink| sink.feeds.values());
@@ -132,8 +132,8 @@ impl State {
     }
 
     /// Returns the HMAC of a digest, which is safe to send to clients. A plain digest would let a
-    /// client check guesses of the hashed secrets. The HMAC also covers the resource's name, which
-    /// hides whether two resources have the same secret.
+    /// client check guesses of the hashed secrets. The HMAC also covers the resource's name, so two
+    /// resources with the same secret get different HMACs.
     fn hmac_of_digest(&self, kind: Editable, name: &str, digest: u64) -> String {
         let Some(identity) = &self.cluster_identity else {
             return String::new();

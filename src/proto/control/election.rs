@@ -5,9 +5,9 @@
 //! Each attempt picks a new delay, so two voters cannot block each other forever.
 //!
 //! When the timeout expires, the voter first asks the others whether they would vote for it (a
-//! pre-vote). It increments its term only if a majority of the voters has lost contact with the
-//! leader. So a node that returns from a network partition cannot depose the leader. A sole voter
-//! skips the pre-vote.
+//! pre-vote). A voter grants a pre-vote only if it has lost contact with the leader. The asking
+//! voter increments its term only after a majority has granted the pre-vote. So a node that returns
+//! from a network partition cannot depose the leader. A sole voter skips the pre-vote.
 //!
 //! The caller supplies random numbers and the time, in milliseconds of a monotonic clock.
 
@@ -51,8 +51,8 @@ pub struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// Starts the timer. For the first lease period, the node acts as if it had a leader. The
-    /// reason is that it may have promised its vote to a leader just before it restarted.
+    /// Starts the timer. For the first lease period, the node acts as if it had a leader. Just
+    /// before a restart, it may have promised a leader not to vote for another node.
     pub fn new(local_id: NodeId, lease_ms: u64, now_ms: u64, random: u64) -> Self {
         let timeout_ms = lease_ms + random % lease_ms.max(1);
         let last_leader_contact_ms = Some(now_ms);

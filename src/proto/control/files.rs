@@ -16,7 +16,8 @@ pub(super) fn chunks_definition(file_bucket_definition: &Definition) -> Definiti
 }
 
 impl Bucket {
-    /// Fails for a file bucket, whose rows describe files and must not be treated as plain values.
+    /// Fails for a file bucket. Its entries are file metadata, and must not be treated as plain
+    /// values.
     pub fn check_holds_values(&self, name: &str) -> Result<(), Refused> {
         if self.definition.kind != Kind::File {
             return Ok(());

@@ -5,8 +5,8 @@
 //! The restored or recovered state may be stale, so clients may hold higher numbers than it
 //! records. Those numbers may even belong to tasks, registers or documents that the state lacks.
 //! Therefore all new numbers start above a lower bound, the *floor*. A restore derives the floor
-//! from the current time, because the clock advances faster than numbers are issued. A recovery
-//! adds a large constant to the floor.
+//! from the current time. That floor exceeds all earlier numbers, because the clock advances faster
+//! than numbers are issued. A recovery adds a large constant to the floor.
 
 use super::State;
 use crate::applied::Applied;
@@ -17,8 +17,8 @@ use crate::register::floor_after_restore;
 use crate::tasks::state::FENCE_RECOVERY_INCREMENT;
 use ringfort_base::id::BucketId;
 
-/// Each recovery raises the floor of document versions by this amount. It exceeds the maximum total
-/// number of versions of all documents.
+/// Each recovery raises the floor of document versions by this amount. The amount exceeds the
+/// maximum total number of versions of all documents.
 const DOCUMENT_VERSION_JUMP: u64 = 1_000_000;
 
 impl State {
@@ -54,8 +54,8 @@ impl State {
     }
 
     /// How many times the control state was recovered after a loss. Each recovery advances the
-    /// layout version by `FENCE_RECOVERY_INCREMENT` (2^32), far more than ordinary changes do. So
-    /// the count can be derived from that version.
+    /// layout version by `FENCE_RECOVERY_INCREMENT` (2^32), and ordinary layout changes never add
+    /// up to that much. So dividing the version by that increment gives the count.
     pub fn recovery_count(&self) -> u64 {
         self.layout.version / FENCE_RECOVERY_INCREMENT
     }

@@ -80,8 +80,8 @@ impl State {
     }
 
     /// Whether a node understands the peer messages that `level` introduced. Such a message may be
-    /// sent before the whole cluster reaches `level`, but only if the receiver stores nothing in a
-    /// new format.
+    /// sent to that node before the whole cluster reaches `level`, provided that the message does
+    /// not make the node store anything in a new format.
     pub fn node_understands_level(&self, node: NodeId, level: FormatLevel) -> bool {
         self.level() >= level
             || self
@@ -102,8 +102,8 @@ impl State {
 
         let members: Vec<_> = self.current_members().map(|(_, member)| member).collect();
 
-        // Skip a sole member whose release is still empty. A cluster's first node raises the level
-        // before it announces its release.
+        // Skip the only member of a cluster if it has not announced its release yet. A cluster's
+        // first node raises the level before it announces its release.
         let must_check = |release_name: &str| !release_name.is_empty() || members.len() > 1;
         if let Some(outdated_member) = members
             .iter()
@@ -145,8 +145,8 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Fails if the cluster is below `required_level`. This catches a command that was appended to
-    /// the log before the level was raised.
+    /// Fails if the cluster is below `required_level`. This refuses a command that is in the Raft
+    /// log ahead of the `RaiseFormatLevel` command that it needs.
     pub(crate) fn check_level(&self, required_level: FormatLevel) -> Result<(), Refused> {
         if required_level <= self.level() {
             return Ok(());

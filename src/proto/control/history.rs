@@ -171,8 +171,8 @@ impl LogSummary {
 }
 
 /// A mark is a header on a data request between nodes. It identifies the tip of the sender's Raft
-/// log. The receiver uses the mark to detect a fork, because forked logs may use the same bucket id
-/// for different buckets.
+/// log, so that the receiver can detect a fork. A fork matters to a data request, because forked
+/// logs may use the same bucket id for different buckets.
 ///
 /// ```text
 /// [0xff] [end_index: u64] [tip_branch_id: u64] [tip_index: u64] [the request]
@@ -191,9 +191,9 @@ impl HistoryMark {
     /// has this value.
     const TAG: u8 = 0xff;
 
-    /// Returns the mark of the entries before `end_index`. Returns `None` if their tip is unknown,
-    /// or if they precede the first branch. Before the first branch, peers may run a release that
-    /// cannot parse marks.
+    /// Returns the mark of the entries before `end_index`. Returns `None` if their tip is unknown.
+    /// Also returns `None` if they precede the first branch, because peers may then run a release
+    /// that cannot parse marks.
     pub fn of(history: &History, end_index: u64) -> Option<Self> {
         let LogTip::Entry { branch, index } = history.tip(end_index) else {
             return None;
@@ -287,8 +287,8 @@ impl State {
     ///
     /// `applied_end_index` is the index after the last entry that the node has applied.
     pub fn first_bucket_to_drop(&self, applied_end_index: u64, new_state: &Self) -> Option<u32> {
-        // The history can fork only in a recovery from the loss of most voters. Every such recovery
-        // increments `generation`.
+        // A node switches to a forked history only after a recovery from the loss of most voters.
+        // Every such recovery increments `generation`.
         if new_state.generation <= self.generation {
             return None;
         }

@@ -30,8 +30,8 @@ use ringfort_base::limits::PARTITIONS;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// While one node owns all data, the cluster does not rebalance automatically until this many nodes
-/// can own data. With only two owners, the failure of either would stop writes.
+/// A cluster with a single data owner rebalances automatically only once this many nodes can own
+/// data. With only two owners, the failure of either would stop writes.
 const REBALANCE_OWNERS_MIN: usize = 3;
 
 /// A layout plan that waits for an operator to commit it.
@@ -219,8 +219,9 @@ impl State {
         let quorums = self.all_bucket_quorums();
         self.continue_without_lost_nodes();
 
-        // The previous step may have advanced the layout version, which would make the plan stale.
-        // The plan was current when this command began, so rebase it on the new version.
+        // `continue_without_lost_nodes` may have advanced the layout version, which would make the
+        // plan stale. The plan was current when this command began, so rebase it on the new
+        // version.
         let plan = Plan {
             base_version: self.layout.planned_version,
             ..plan
@@ -311,8 +312,9 @@ impl State {
         self.invalidate_fencing_tokens(|_, _| may_have_lost_writes);
     }
 
-    /// Commits a plan for [`Self::target_candidates`]. Does nothing while a partition in transition
-    /// is already read from its new owners, because the layout would refuse the plan.
+    /// Commits a plan for [`Self::target_candidates`]. Does nothing while any partition in
+    /// transition already serves reads from its new owners, because the layout would refuse the
+    /// plan.
     fn commit_target_layout(&mut self) {
         let target_candidates = self.target_candidates();
         if target_candidates == self.layout.candidates
@@ -457,8 +459,9 @@ impl State {
 
     /// Returns the members that a plan may assign partitions to, filtered by `is_included`.
     fn candidates(&self, is_included: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Candidate> {
-        // Exclude a member that is about to replace another node. Such a member inherits exactly
-        // the old node's positions in the preference lists.
+        // Exclude a member that is about to replace another node. Such a member gets no share from
+        // a normal plan, because it must inherit exactly the old node's positions in the preference
+        // lists.
         let is_candidate = |member: &Member| member.is_staying() && member.replaces.is_none();
         let staying_members = self
             .members

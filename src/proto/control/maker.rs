@@ -1,5 +1,5 @@
-//! Ties invites and sign-in links to the person who issued them. There are two kinds of invite: for
-//! a new node, and for a second site (another cluster that shares data with this one).
+//! Revokes invites and sign-in links when their issuer loses access. There are two kinds of invite:
+//! for a new node, and for a second site (another cluster that shares data with this one).
 //!
 //! A node invite or a sign-in link is valid only while its issuer is an admin and has the same
 //! token or password as at the time of issue. [`super::operations`] stores the issuer of each
@@ -76,8 +76,8 @@ pub fn is_invite_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
             .is_some_and(|issuer| issuer.still_authorizes(state, now_ms))
 }
 
-/// Whether the pending invite for a second site is revoked. It is revoked if its issuer is unknown,
-/// or has lost access to the data that the sites would share.
+/// Whether the pending invite for a second site is revoked. That is the case if its issuer is
+/// unknown, is a token that is no longer valid, or is a user who has lost access to the data.
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     let Some((via, name)) = &state.sections.operations.site_invite_issuer else {
         return true;

@@ -73,7 +73,8 @@ pub struct Member {
     pub release: String,
     /// The time of admission, by the wall clock.
     pub admitted_ms: u64,
-    /// SHA-256 of the nonce in the member's join request; `None` for a cluster's first node.
+    /// SHA-256 of the nonce in the member's join request, used to recognize a retry of that
+    /// request. `None` for a cluster's first node.
     pub join_nonce_hash: Option<[u8; 32]>,
     /// Why the member is in its current state.
     pub state_reason: String,
@@ -438,8 +439,9 @@ impl State {
             return Err(Refused::InvalidInvite);
         }
 
-        // Check whether a node with this nonce was already admitted with another invite. If that
-        // node has finished joining, the request comes from a clone of it and is refused.
+        // A node with this nonce may already have been admitted with another invite. If that node
+        // is still joining, the request is a retry. Otherwise the request comes from a clone of
+        // that node, and is refused.
         let member_with_nonce = self
             .current_members()
             .find(|(_, member)| member.join_nonce_hash == Some(join_nonce_hash));

@@ -36,8 +36,8 @@ pub(super) enum VersionedRule {
     RedefinesRefusedStatesBucket,
     /// The audit entry of a recovery has a typed record as well as its text.
     RecoveriesHaveAuditRecords,
-    /// A sink (an export of changes) survives the removal of one of its buckets if it has other
-    /// buckets. This concerns only a bucket that a restore has closed to reads and writes.
+    /// Removing a bucket that a restore has closed to reads and writes keeps the bucket's sinks
+    /// (exports of changes), provided that they also export other buckets.
     KeepsSinksOfOpenBuckets,
     /// Rolled-back versions are recorded, so that they are not installed again automatically.
     RecordsRollbacks,
@@ -84,8 +84,9 @@ pub(super) fn after_level_raise(state: &mut State, old_level: FormatLevel) {
         .map(|(name, bucket)| (name.clone(), bucket.definition.clone()))
         .collect();
     for (name, definition) in registers {
-        // The command is refused while partitions move. In that case the refused-states bucket is
-        // updated by the next `ringfort bucket set` for this register.
+        // Ignore the result. `PutBucket` can be refused while partitions move to new owners. In
+        // that case the refused-states bucket is updated by the next `ringfort bucket set` for this
+        // register.
         let _put_result = state.apply(Command::PutBucket { name, definition });
     }
 

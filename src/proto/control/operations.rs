@@ -2,9 +2,9 @@
 //! rollout, and the restart of a node.
 //!
 //! Each command for such an operation carries its details in an audit record. Applying the command
-//! copies the details into [`AdminOperations`], so they outlive the audit entry. Before format
-//! level 4 (the data formats of release 0.6.0), a cluster cannot store [`AdminOperations`], and
-//! derives it from the audit logs.
+//! copies the details into [`AdminOperations`], so they survive when the audit entry is evicted.
+//! Below format level 4 (the data formats of release 0.6.0), [`AdminOperations`] is not stored.
+//! Each node derives it from the audit logs.
 
 use std::collections::BTreeMap;
 

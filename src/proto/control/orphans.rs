@@ -1,7 +1,7 @@
-//! Rescues the data of orphaned buckets. A bucket is orphaned when a single node loses the Raft log
-//! entry that defines it. The data of an undefined bucket would be deleted, so the rescue creates a
-//! new definition. Stored objects identify their bucket only by id, so the name is generated and
-//! the kind is inferred from the objects.
+//! Rescues the data of orphaned buckets. A bucket is orphaned when a single-node cluster loses the
+//! Raft log entry that defines it. The data of an undefined bucket would be deleted, so the rescue
+//! creates a new definition. Stored objects identify their bucket only by id, so the name is
+//! generated and the kind is inferred from the objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,9 +18,9 @@ use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// The maximum number of field names collected per bucket. The names are used to recognize an
-/// internal bucket that stores a `map` bucket's strong (linearizable) fields. No map has this many
-/// strong fields.
+/// The maximum number of field names collected per bucket. A `map` bucket stores its strong
+/// (linearizable) fields in an internal bucket, and the names help to recognize such a bucket. A
+/// bucket with more names cannot be one, because no map has this many strong fields.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {
@@ -103,8 +103,9 @@ fn infer_kind(object: &Object) -> Option<Kind> {
     }
 
     let value = strong_value(object)?;
-    // User data can parse as a register's row merely because it has a field named `fence`. So
-    // require the row to re-encode to the same bytes.
+    // A register (a bucket of locks) stores each lock as a `RegisterRow`. User data can parse as
+    // that type merely because it has a field named `fence`. So also require the parsed row to
+    // re-encode to the same bytes.
     let round_trips =
         |row: register::RegisterRow| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
     Some(if files::FileMetadata::decode(value).is_ok() {
@@ -130,14 +131,15 @@ impl State {
         let mut adopted_buckets = Vec::new();
 
         for (&number, bucket) in stored_buckets.0.range(skipped_numbers) {
-            // The previously adopted bucket already uses this number for an internal bucket: a file
-            // bucket's chunks, a map's strong fields or a register's refused writes.
+            // Skip a number that the previous iteration has already given to an internal bucket: a
+            // file bucket's chunks, a map's strong fields or a register's refused writes.
             if number < self.next_bucket_id {
                 continue;
             }
 
-            // A map stores its strong fields in an internal bucket with the next number. If the map
-            // has no other values, only that internal bucket appears on disk.
+            // A map stores its strong fields in an internal bucket with the next number. If only
+            // strong fields were written, only that internal bucket appears on disk, and the map's
+            // number is one lower.
             let strong_fields_for =
                 |number| self.matching_strong_fields(stored_buckets.0.get(&number)?);
             let is_previous_number_free = number > self.next_bucket_id;
@@ -167,9 +169,9 @@ impl State {
         adopted_buckets
     }
 
-    /// Guesses the strong fields of a lost map from `bucket`, which may be that map's internal
-    /// bucket. Among the existing maps, returns the smallest set of strong fields that includes all
-    /// fields of `bucket`.
+    /// Guesses the strong fields of a lost map, assuming that `bucket` stored their values. The
+    /// guess is copied from an existing map: it is the smallest set of strong fields that includes
+    /// all fields found in `bucket`.
     fn matching_strong_fields(&self, bucket: &StoredBucket) -> Option<BTreeSet<String>> {
         let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
         let existing_field_sets = self

@@ -2,10 +2,10 @@
 //! node, and for pausing handoff (the copying of partitions to new owners). The sibling module
 //! `layout` decides what happens to the node's data.
 //!
-//! The proposing node validates a departure against its own view, such as which Raft voters are up.
-//! Two concurrent departures could each pass that check, yet be unsafe together. So the state
-//! counts departures, and each command carries the count that its proposer has seen. The second
-//! command then has a stale count, is refused, and must be validated again.
+//! The node that proposes a departure first checks that it is safe, for example that enough Raft
+//! voters are up. Two concurrent departures could each pass that check, yet be unsafe together. So
+//! the state counts departures, and each command carries the count that its proposer has seen. The
+//! second command then has a stale count, is refused, and must be validated again.
 
 use std::collections::BTreeSet;
 
@@ -220,7 +220,8 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Applies each pending node replacement, unless a layout transition blocks it.
+    /// Applies each pending node replacement, unless an unfinished change of partition owners (a
+    /// layout transition) blocks it.
     pub(super) fn apply_replacements(&mut self) {
         let mut pending_replacements: Vec<(NodeId, NodeId)> = Vec::new();
         for (new, member) in self.members.iter() {

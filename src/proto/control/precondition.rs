@@ -112,13 +112,14 @@ impl State {
     )]
     pub(super) fn digest_of_replaced_value(&self, command: &Command) -> Option<u64> {
         Some(match command {
-            // An edit of a user sends `SetGroups` and then `SetScopes`. Cover the user's scopes
-            // here too, so that a conflicting edit is refused before half of it is applied.
+            // An edit of a user sends `SetGroups` and then `SetScopes`. Hash the user's scopes as
+            // well as the groups, so that a conflicting edit is refused before half of it is
+            // applied.
             Command::SetGroups { name, .. } => {
                 let user_digest = self.definition_digest(Editable::User, name);
                 digest(&(user_digest, self.groups_of(name)))
             }
-            // Cover only the fleet's volume (its hourly write limit), not its definition. An app
+            // Hash only the fleet's volume (its hourly write limit), not its definition. An app
             // deployment changes the definition with a `Put` just before it sends `SetVolume`, so a
             // digest of the definition would no longer match.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
@@ -128,8 +129,8 @@ impl State {
                 let document = self.sections.documents.all.get(name);
                 digest(&document.map(|document| document.last_version_number()))
             }
-            // Cover all settings, because some depend on others. For example, the mail password
-            // belongs to the mail relay.
+            // Hash all settings, not just the edited ones, because some depend on others. For
+            // example, the mail password belongs to the mail relay.
             Command::ChangeSettings(_) => digest(&self.sections.settings),
             _ => {
                 let (kind, name) = command.edited_resource()?;

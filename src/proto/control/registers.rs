@@ -39,9 +39,9 @@ pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Ref
     }
 }
 
-/// Checks that a bucket's changes can be sent to a sink (an external receiver) or a second site.
-/// Fails for every strongly consistent kind. Sinks do support `Kind::Strong`, so `put_sink` skips
-/// this check for that kind.
+/// Checks that a bucket's changes can be sent to a sink (an external receiver) or a second site
+/// (another cluster). Fails for every kind except `Lww`, `Siblings` and `Map`. Sinks also support
+/// `Kind::Strong`, so `put_sink` does not call this function for that kind.
 pub(super) fn check_changes_sendable(name: &str, kind: Kind) -> Result<(), Refused> {
     let explanation = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),
@@ -100,8 +100,8 @@ impl State {
     }
 
     /// Returns a copy of the register's refused-states bucket, updated to match the register's new
-    /// `definition`. Returns `None` if no update is needed. If the replica count or quorums change,
-    /// may start a transition to them in `layout`. The caller must store the copy.
+    /// `definition`. Returns `None` if no update is needed. A change of the replica count or
+    /// quorums may start a transition in `layout`. The caller must store the copy.
     pub(super) fn redefined_refused_states_bucket(
         &self,
         register_id: BucketId,
@@ -155,8 +155,8 @@ impl State {
         }
     }
 
-    /// Invalidates all fencing tokens of each register for which `may_have_lost_rows` is true, and
-    /// ends the sessions of its holders.
+    /// Invalidates all fencing tokens of each register that may have lost lock records, as decided
+    /// by `may_have_lost_rows`. Also ends the sessions of the register's holders.
     pub(super) fn invalidate_fencing_tokens(
         &mut self,
         may_have_lost_rows: impl Fn(&Self, &Bucket) -> bool,
@@ -181,7 +181,7 @@ impl State {
     }
 
     /// Handles the loss of `node`'s disk. Invalidates the fencing tokens of each register that may
-    /// have had rows only on that node.
+    /// have had the only copy of a lock record on that node.
     pub(super) fn fence_after_disk_loss(&mut self, node: NodeId) {
         self.invalidate_fencing_tokens(|state, &Bucket { replication, .. }| {
             state.layout.assignments().any(|(_, assignment)| {

@@ -42,8 +42,8 @@ impl State {
         restore.is_some_and(|restore| restore.closed_buckets.contains(bucket))
     }
 
-    /// Refuses to remove a bucket that is being replaced. It still holds acknowledged writes,
-    /// unlike the other buckets that a restore closes.
+    /// Refuses to remove a bucket that is being replaced. Other closed buckets may be removed, but
+    /// this one still holds acknowledged writes.
     pub(super) fn check_not_being_replaced(&self, bucket: &str) -> Result<(), Refused> {
         if !self.is_being_replaced(bucket) {
             return Ok(());
@@ -98,8 +98,8 @@ impl State {
         self.remove_internal_buckets_of(old_bucket.id);
 
         if let Some(floor) = old_fence_floor {
-            // The old bucket was a register, so invalidate the fencing tokens that it issued.
-            // Ignore an error: it only means that the new bucket is not a register.
+            // The old bucket was a register (a bucket of locks), so invalidate the fencing tokens
+            // that it issued. Ignore an error: it only means that the new bucket is not a register.
             let _raise_result = self.raise_fencing_tokens(name.clone(), floor);
         }
         self.resend_bucket_to_sinks(name);

@@ -24,9 +24,9 @@ impl LossyReplay {
         }
     }
 
-    /// Rewrites a logged command so that it has its original effect on `state`. This drops the
-    /// command's precondition, unless the command creates a resource. Dropping it is safe: the
-    /// leader logged the command only if the precondition held.
+    /// Rewrites a logged command so that applying it to `state` has the effect that it originally
+    /// had. Drops the command's precondition, unless the command creates a resource. Dropping the
+    /// precondition is safe, because the leader logged the command only if the precondition held.
     pub fn adapt(&self, state: &State, mut command: Command) -> Command {
         if let Command::Audited { command, .. } = &mut command {
             **command = self.adapt(state, Command::clone(command));
@@ -50,8 +50,8 @@ impl LossyReplay {
         command
     }
 
-    /// Remaps the document version numbers in `command`. The repair has raised their lower bound,
-    /// so replayed versions get higher numbers than they originally had.
+    /// Remaps the document version numbers in `command`. The repair has raised the lower bound for
+    /// new version numbers, so replayed versions get higher numbers than they originally had.
     fn renumber(&self, state: &State, command: &mut DocumentCommand) {
         if let DocumentCommand::Put { name, draft } = command
             && draft.base_version.is_some_and(|number| number > 0)

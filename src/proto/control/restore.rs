@@ -8,9 +8,9 @@
 //!
 //! A restore is recorded as a hidden, empty bucket (the marker), because every Ringfort release can
 //! store and replicate a bucket. The marker's `csv_columns` list is repurposed to hold the record,
-//! as in `["2/7", "=TIME", "a", "b"]`. The first column is the attempt (`NODE/NUMBER`). The column
-//! `=TIME` identifies the backup by its creation time, and is present only once some buckets are
-//! open. The other columns name the closed buckets.
+//! as in `["2/7", "=TIME", "a", "b"]`. The first column identifies the attempt by node and number.
+//! `=TIME` is the backup's creation time, and is present only once some buckets are open. The other
+//! columns name the closed buckets.
 
 use std::collections::BTreeSet;
 
@@ -200,9 +200,9 @@ impl UnfinishedRestore {
     pub fn open_buckets_command(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
         let mut new_record = self.clone();
         new_record.closed_buckets.retain(stays_closed);
-        // End the restore if no bucket stays closed, or only the bucket to be replaced. In the
-        // second case, the staging bucket with the new content was abandoned, and ending the
-        // restore reopens the original.
+        // Removing the marker ends the restore. Do so if no bucket stays closed. Also do so if only
+        // the bucket to be replaced stays closed: its staging bucket (which held the new content)
+        // was abandoned, so the original must reopen.
         if new_record
             .closed_buckets
             .iter()
@@ -253,8 +253,8 @@ impl State {
             .is_some_and(|restore| !restore.closed_buckets.is_empty())
     }
 
-    /// Whether a full restore is unfinished and has opened no bucket yet. The first buckets to open
-    /// are the queues and those that store the deployed app's objects.
+    /// Whether a full restore is unfinished and has opened no bucket yet. A restore first opens the
+    /// queues and the buckets that store the deployed app's objects.
     pub fn awaits_first_buckets(&self) -> bool {
         self.unfinished_restore(&marker_bucket_name(None))
             .is_some_and(|restore| {

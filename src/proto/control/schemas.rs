@@ -335,8 +335,8 @@ impl State {
     }
 
     /// Returns a copy of the map's internal strong-fields bucket, updated to match the map's new
-    /// `definition`. If the replica count or quorums change, may start a transition to them in
-    /// `layout`. The caller must store the copy.
+    /// `definition`. A change of the replica count or quorums may start a transition in `layout`,
+    /// during which both the old and the new values apply. The caller must store the copy.
     pub(super) fn redefined_strong_fields_bucket(
         &self,
         map_id: BucketId,

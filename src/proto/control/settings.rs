@@ -28,8 +28,9 @@ pub type Settings = BTreeMap<String, Secret>;
 /// The new value of each changed setting; `None` removes the setting.
 pub type SettingChanges = BTreeMap<String, Option<Secret>>;
 
-/// Whether these changes switch the mail relay without setting a new password. The stored password
-/// is then dropped, so that it is never sent to the new relay.
+/// Whether the stored mail password must be dropped, so that it is never sent to another relay.
+/// That is the case if `changes` replaces or removes the mail relay but does not mention the
+/// password.
 pub fn drops_mail_password(settings: &Settings, changes: &SettingChanges) -> bool {
     let is_relay_changed = changes
         .get(MAIL_SERVER)

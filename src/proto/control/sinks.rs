@@ -257,9 +257,9 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Adds and removes change logs to match the sinks. Then raises each partition's epoch (the
-    /// layout version of its last change). A write in flight then has a stale epoch, so it restarts
-    /// and sees the current sinks.
+    /// Adds and removes change logs to match the sinks. Then raises the epoch (configuration
+    /// version) of every partition. Replicas refuse a write with an older epoch, so a write in
+    /// flight restarts and sees the current sinks.
     fn reconcile_change_logs(&mut self) {
         let buckets: Vec<_> = self
             .user_buckets()
@@ -319,13 +319,13 @@ impl State {
     }
 
     /// Prepares the removal of a bucket. Fails if the bucket has a sink, because undelivered
-    /// changes would be lost. If a restore has closed the bucket to clients, detaches it from its
-    /// sinks instead of failing.
+    /// changes would be lost. The exception is a bucket that a restore has closed to clients: such
+    /// a bucket is detached from its sinks.
     pub(super) fn prepare_sinks_for_removal(&mut self, bucket: &str) -> Result<(), Refused> {
         let sink_names: Vec<String> = self.sinks_of(bucket).cloned().collect();
 
-        // Allow the removal, because a retried restore removes its closed buckets. It then
-        // recreates them and their sinks from the backup.
+        // A retried restore must be able to remove the buckets that it has closed. It then
+        // recreates those buckets and their sinks from the backup.
         if self.is_closed_by_restore(bucket) {
             for sink in &sink_names {
                 self.detach_closed_bucket(sink, bucket)?;
@@ -346,7 +346,8 @@ impl State {
     }
 
     /// Removes `bucket` from a sink. The sink remains if it has other buckets, because those may be
-    /// in service and have undelivered changes.
+    /// in service and have undelivered changes. Until the rule `KeepsSinksOfOpenBuckets` is active,
+    /// the whole sink is always removed.
     fn detach_closed_bucket(&mut self, sink_name: &str, bucket: &str) -> Result<Applied, Refused> {
         let mut sink = self.sink(sink_name)?.clone();
         sink.feeds.remove(bucket);

@@ -68,8 +68,8 @@ impl State {
                 *self = new_state;
                 Ok(Applied::Created)
             }
-            // Ignore the offset unless this site is the one that opens (dials) the connection. Only
-            // that site adjusts its timestamps to the other site's clock.
+            // Of two linked sites, only the one that opens (dials) the connection adjusts its
+            // timestamps to the other's clock. If this site does not dial, ignore the offset.
             SiteCommand::SetClockOffset { .. }
                 if self.site_link().and_then(Link::dial_config).is_none() =>
             {
@@ -135,7 +135,8 @@ impl State {
             }
         }
 
-        // A source (a scheduled import) in mirror mode must be the only writer of its bucket.
+        // A source (a scheduled import) in mirror mode must be the only writer of its bucket. So
+        // that bucket must not receive writes from the other site.
         let mut mirror_sources = self
             .sections
             .sources
@@ -167,9 +168,10 @@ impl State {
         Ok(())
     }
 
-    /// Whether restored app objects (the deployed app's stateful instances) could overwrite newer
-    /// values in the other site's copy of `bucket`. For example, an object may write sequentially
-    /// numbered keys. After a restore, it would reuse the numbers issued since the backup.
+    /// Whether the deployed app could overwrite newer values in the other site's copy of `bucket`,
+    /// because this site was restored from a backup. The risk comes from the app's persistent
+    /// objects, whose state the restore has set back. For example, an object that numbers its keys
+    /// sequentially would reuse the numbers that it issued after the backup.
     pub fn may_overwrite_other_site(&self, terms: &LinkTerms, bucket: &str) -> bool {
         let is_written_by_objects =
             |app: &DeclaredBuckets| !app.object_buckets.is_empty() && app.all.contains(bucket);
@@ -276,8 +278,8 @@ impl State {
                 None,
                 false,
             )?;
-            // If this site still has the link but the other site has lost or removed it, send all
-            // data again.
+            // If this site still has the link but the other site has lost or removed its end, send
+            // all data again.
             if is_remote_unlinked && self.site_link().is_some() {
                 self.apply_to_sinks(sink::SinkCommand::StartFullCopy {
                     name: SITE_SINK_NAME.to_owned(),

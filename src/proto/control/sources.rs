@@ -10,8 +10,8 @@ use crate::sources::definition::{Definition, Mode};
 use crate::sources::state::{PutSource, Source, SourceCommand};
 use crate::tasks::state::{Task, TaskChange, TaskCommand};
 
-/// The maximum number of sources. Each source's latest runs are part of the control state, which
-/// every node holds in memory.
+/// The maximum number of sources. The limit bounds the control state, which records each source's
+/// latest runs and which every node holds in memory.
 const SOURCES_MAX: usize = 100;
 
 impl State {

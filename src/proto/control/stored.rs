@@ -1,6 +1,7 @@
-//! The on-disk encoding of the control state. It starts with the base fields, which serde's derived
-//! code encodes. They are followed by the state of the rolling upgrade (`upgrade`), the scheduled
-//! tasks and the sections. A section is a later addition to the state, stored under a numeric tag.
+//! The on-disk encoding of the control state. It has up to four parts: the base fields of `State`,
+//! the state of the rolling upgrade, the scheduled tasks and the sections. The base fields are
+//! those that serde's derived code encodes. Each section holds state that was added later, under a
+//! numeric tag.
 //!
 //! ```text
 //! [the base fields] [upgrade] [tasks] [sections: a list of (tag, bytes)]
@@ -102,12 +103,13 @@ pub struct Sections {
     pub fence_floors: Shared<FenceFloors>,
     pub schemas: Shared<Schemas>,
     pub settings: Shared<Settings>,
-    /// The hashes and names of removed tokens, most recently removed first. They grant no access,
-    /// and only identify devices that still present a removed token.
+    /// The hashes and names of removed tokens, most recently removed first. These entries grant no
+    /// access. They only serve to name the token if a device still presents it.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
-    /// When a full backup was last restored here, or 0. New fencing tokens and document version
-    /// numbers start above a bound derived from this time.
+    /// When a full backup was last restored here, or 0. Lower bounds for new fencing tokens and
+    /// document version numbers are derived from this time, so that numbers issued after the backup
+    /// are not reused.
     pub last_full_restore_ms: u64,
     /// In buckets with this id or a higher one, idempotency keys are scoped by bucket name. In
     /// older buckets, they are scoped by bucket id.
@@ -122,8 +124,8 @@ pub struct Sections {
     pub trust: Shared<Trust>,
     /// The part of the app's state that is specific to this cluster.
     pub site_app_state: Shared<AppStateV3>,
-    /// The hybrid logical clock timestamp that a restored bucket's new writes must exceed. Not
-    /// every restored bucket has an entry.
+    /// For some restored buckets: the hybrid logical clock timestamp that new writes to the bucket
+    /// must exceed.
     pub timestamp_floors: Shared<BTreeMap<BucketId, Stamp>>,
     /// The secrets that the app reads with `ctx.secret`, by name.
     pub app_secrets: Shared<BTreeMap<String, Secret>>,
@@ -388,9 +390,9 @@ impl<'de> Visitor<'de> for StateVisitor {
         let BaseFields(state) = parts
             .next_element()?
             .ok_or_else(|| A::Error::custom("no state"))?;
-        // Decoding a part directly would fail both when it is missing and when it is corrupt. So
-        // collect the rest as raw bytes, which stops only at the end of the input. `decode_tail`
-        // can then tell the two cases apart.
+        // A missing trailing part is valid, but a corrupt part is not. `next_element` would fail
+        // for both alike. So collect the remaining input as raw bytes, and let `decode_tail` check
+        // before each part whether the input has ended.
         let tail: Vec<u8> = std::iter::from_fn(|| parts.next_element().ok().flatten()).collect();
         decode_tail(state, &tail)
             .ok_or_else(|| A::Error::custom("the end of the control state does not decode"))

@@ -23,8 +23,9 @@ impl State {
         if !tasks.was_ever_used() {
             migrate::check_tasks_supported(self)?;
 
-            // An earlier control state may have been lost. Start above any fencing token or
-            // revision that its tasks may have used.
+            // This state has never had a task, but it may replace a lost state that had some (after
+            // a restore or a recovery). Start above any fencing token or revision that those tasks
+            // may have used.
             tasks.fence_floor = self.fencing_token_floor();
             tasks.revision = self.recovery_count() * FENCE_RECOVERY_INCREMENT;
         }

@@ -14,8 +14,9 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// The maximum length of the [`Voucher`] chain that a node presents. One voucher is enough if the
-/// peer has pinned the key of the member that admitted the node.
+/// The maximum number of certificates in the [`Voucher`] chain that a node presents to a peer. The
+/// chain must reach a member whose key the peer has pinned. If that is the member that admitted the
+/// node, one voucher is enough.
 pub const VOUCHERS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -186,9 +187,9 @@ impl State {
         })
     }
 
-    /// Whether `node` must send [`TrustCommand::Pin`]. This can be true for a node that is already
-    /// pinned: removing the last unpinned member does not start the enforcement of pins, so another
-    /// `Pin` must start it.
+    /// Whether `node` must send [`TrustCommand::Pin`]. This can be true even if its key is already
+    /// pinned. Enforcement starts when a `Pin` command finds all members pinned. If the last
+    /// unpinned member is removed, no such command is due, so a pinned node must repeat its `Pin`.
     pub fn must_pin_key(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()
@@ -196,9 +197,9 @@ impl State {
                 || !trust.is_enforced && self.unpinned_member_names().is_empty())
     }
 
-    /// Whether a member may admit a new node while it uses the authority with this hash. The new
-    /// node receives the authority of the member that admits it. So during [`TrustStep::Switch`], a
-    /// member that still uses the old authority must not admit nodes.
+    /// Whether a member may admit a new node, given the hash of the certificate authority that the
+    /// member uses. A new node receives its authority from the admitting member. So during
+    /// [`TrustStep::Switch`], a member that still uses the old authority must not admit nodes.
     pub fn may_admit_with_authority(&self, authority_hash: [u8; 32]) -> bool {
         self.sections
             .trust

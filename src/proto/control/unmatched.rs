@@ -1,7 +1,7 @@
-//! Warns about access grants that match nothing. A token or a fleet (a group of devices) is granted
-//! access to *areas*. An area is a bucket, a key prefix, a document or a sink (a destination for
-//! change events). A grant may name a resource that will be created later, but usually such a name
-//! is a typo.
+//! Warns about access grants that match nothing. A token or a fleet (a group of devices) has a list
+//! of grants, of type `Area`. Each grant names a bucket, a key prefix, a document or a sink (a
+//! destination for change events). A grant for a missing resource is allowed, because the resource
+//! may be created later. But usually the name is a typo.
 
 use super::State;
 use crate::access::fleet::{self, FleetDefinition};

@@ -7,10 +7,10 @@
 //! - No machine restarts before all machines have downloaded the release.
 //! - The first failure stops the rollout.
 //!
-//! The old and the new release apply the same log of [`UpdateCommand`]s, and must reach the same
-//! state. Any change to the behaviour of `State::apply_update_command` therefore needs a new format
-//! level (the cluster-wide version of the data formats). [`Rollout::next_action`] may change in any
-//! release.
+//! During a rollout, the old and the new release apply the same Raft log of [`UpdateCommand`]s, and
+//! must reach the same state. Any change to the behaviour of `State::apply_update_command`
+//! therefore needs a new format level (the cluster-wide version of the data formats).
+//! [`Rollout::next_action`] only reads the replicated state, so it may change in any release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -179,8 +179,9 @@ impl Update {
 
     /// Whether `release` has *settled*, which means that it can no longer be rolled back.
     ///
-    /// The result is false for a release that the recorded rollout does not mention. A stale state
-    /// lacks the newer rollouts, so it can cause a false negative, but never a false positive.
+    /// Only the latest rollout is known, so the result is false for any release that it does not
+    /// mention. If this node's state is stale, a settled release may be reported as unsettled, but
+    /// never the reverse.
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
             let rollback_target = if rollout.is_rollback {
@@ -205,8 +206,9 @@ impl Rollout {
     ) -> RolloutAction {
         let runs_previous_release =
             self.stage != Stage::Finalized && local.running_release == self.previous_release;
-        // A release that is newer than the rollout's also counts as the target. An operator may
-        // have installed it manually.
+        // A release that is newer than the rollout's release also counts as the target, because an
+        // operator may have installed it manually. The exception is the release that an unfinished
+        // rollback is leaving.
         let runs_target_release =
             !runs_previous_release && !release::is_newer(&self.release, local.running_release);
 
@@ -384,8 +386,9 @@ impl Rollout {
 }
 
 impl State {
-    /// The oldest release that any machine runs or may roll back to. Machines must write only this
-    /// release's data formats, which stay readable everywhere even after a rollback.
+    /// The oldest release that any machine runs or may roll back to. Machines must write only the
+    /// data formats of the returned release, so that all machines can read the data even after a
+    /// rollback.
     pub fn oldest_possible_release(&self) -> &str {
         let releases = self
             .current_members()
@@ -531,8 +534,9 @@ impl State {
         if let Some(last_rollout) = last_rollout.filter(|last_rollout| {
             last_rollout.stage != Stage::Finalized && !last_rollout.is_complete(&self.members)
         }) {
-            // Accept a repeated offer of the same file. The only machine that had the file may have
-            // lost it before another machine downloaded it.
+            // Accept a repeated offer of the same file, so that an admin can supply the file again.
+            // The only machine that had the file may have lost it before another machine downloaded
+            // it.
             if last_rollout.release == release && last_rollout.file == Some(file) {
                 return Ok(None);
             }

@@ -118,8 +118,8 @@ impl VoterSelection<'_> {
         };
 
         // A voter receives every secret of the cluster. So a voter that was removed from the
-        // cluster loses its vote even if it has no successor. The group then shrinks to one voter,
-        // because two voters tolerate no more failures than one.
+        // cluster loses its vote even if no learner can replace it. The two remaining voters would
+        // tolerate no more failures than one, so the group shrinks to one voter.
         let keeps_removed_voter =
             target == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
         if keeps_removed_voter {
@@ -223,8 +223,8 @@ pub struct MajorityAtRisk {
     pub majority_size: usize,
 }
 
-/// Checks that the Raft group keeps a majority if `node` is removed while `down_nodes` are
-/// unreachable.
+/// Checks whether `node` may be removed while `down_nodes` are unreachable. Fails if `node` is a
+/// voter, another voter is down, and the remaining live voters are not a majority.
 pub fn check_removal(
     state: &State,
     node: NodeId,

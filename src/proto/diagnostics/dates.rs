@@ -8,9 +8,9 @@ use ringfort_base::limits::PEER_CLOCK_AHEAD_MS_MAX;
 /// boots with an earlier date.
 const EARLIEST_PLAUSIBLE_MS: u64 = 1_767_225_600_000;
 
-/// How far a correct timestamp can be ahead of the local clock. The peer limit is doubled because
-/// two effects can add up: a node may adopt the timestamp of a peer whose clock is ahead, and the
-/// local clock may later be set back.
+/// How far a correct timestamp can be ahead of the local clock. This is twice
+/// `PEER_CLOCK_AHEAD_MS_MAX`, because two effects can add up: a node may adopt the timestamp of a
+/// peer whose clock is ahead, and the local clock may later be set back.
 pub const AHEAD_MS_MAX: u64 = 2 * PEER_CLOCK_AHEAD_MS_MAX;
 
 /// Whether `at_ms` is so early that it must come from a clock that was behind.

@@ -4,7 +4,7 @@
 //! the content is responsible for parsing it and limiting its size.
 //!
 //! Each node stores copies of other nodes' logs, so that a log can be read while its node is down.
-//! These copies are called *black boxes*.
+//! The copies from one node form that node's *black box*, as in a flight recorder.
 
 use serde::{Deserialize, Serialize};
 
@@ -135,14 +135,14 @@ pub enum DiagnosisQuery {
         name: String,
         offset: u64,
     },
-    /// Removes and returns the result page that the node stored when `user` submitted a console
-    /// form.
+    /// Requests the result page of a console form that `user` has submitted to the node. The node
+    /// deletes its stored copy of the page.
     FormResult {
         user: String,
         id: String,
     },
-    /// Requests the app package with this SHA-256. The node keeps only the package for which it
-    /// most recently planned a deployment.
+    /// Requests the app package with this SHA-256. A node keeps only one such package: the one from
+    /// its most recent deployment plan.
     PlannedPackage(String),
     /// Requests summaries of the crash reports that were created since this wall time.
     CrashesSince(u64),

@@ -251,8 +251,9 @@ impl Rule {
         self.to.strip_prefix("bucket:")?.split('/').next()
     }
 
-    /// The target for a request's percent-encoded path. Returns `None` for a redirect whose path
-    /// has a `.` or `..` segment, because such a path could escape from the rule's base URL.
+    /// The target for a request's percent-encoded path. Returns `None` if the rule is a redirect
+    /// and the path has a `.` or `..` segment, because such a path could escape from the rule's
+    /// base URL.
     pub fn target(&self, raw_path: &str) -> Option<Target> {
         let path = &percent_decode(raw_path);
         if let Some(bucket_and_prefix) = self.to.strip_prefix("bucket:") {

@@ -6,8 +6,8 @@
 //! label is a pre-release. Digits in a label compare as numbers. The build is ignored. Text in any
 //! other form cannot be compared.
 
-/// Numbers are padded to this many digits, so that they compare correctly as text. This width is
-/// enough, because a whole version string is never longer.
+/// Numbers are padded to this many digits, so that they compare correctly as text. No number is
+/// wider, because a whole version string has at most this many characters.
 const NUMBER_WIDTH: usize = 64;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]

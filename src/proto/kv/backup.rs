@@ -11,12 +11,12 @@ const FILE_NAME_SUFFIX: &str = ".backup.gz";
 /// The suffix that is appended to a backup's file name if the backup is encrypted.
 pub const ENCRYPTED_SUFFIX: &str = ".age";
 
-/// A backup that is dated at most this far in the future still counts as the newest. So a small
-/// clock correction causes no extra backup.
+/// How far in the future a backup may be dated and still count as the newest. Without this
+/// tolerance, setting the clock back slightly would cause an extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// If the gap since the last backup exceeds this and a scheduled backup was missed, no old backup
-/// is deleted. Such a gap suggests that the clock is far ahead. Values would then wrongly seem
-/// expired, and be missing from the new backup.
+/// The longest plausible gap between two backups. After a longer gap that also includes a missed
+/// scheduled backup, all old backups are kept. The reason is that the clock may be far ahead.
+/// Values would then wrongly seem expired, and be missing from the new backup.
 const PLAUSIBLE_GAP_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup of this cluster that this node has written.

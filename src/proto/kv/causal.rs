@@ -24,9 +24,10 @@ impl Actor {
     /// repeats a key's old dots.
     ///
     /// Write counters are per partition. A recreated bucket has a new id, which can move a key to a
-    /// partition with a lower counter. With the same actor, the key could then get one of its old
-    /// dots again. That would repeat an ETag. Also, an old object that arrives from another cluster
-    /// would already cover the dot, so a merge would drop the new write.
+    /// partition with a lower counter. With the same actor, a new write to the key could then reuse
+    /// an old dot, and so repeat an ETag. The write could even be lost: another cluster may send
+    /// its copy of the key from the old bucket. That copy's context already contains the dot, so a
+    /// merge would treat the new write as replaced.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {
@@ -110,9 +111,9 @@ impl VersionVector {
 /// The set of writes to one key that a client or replica has seen: a version vector plus single
 /// dots.
 ///
-/// Single dots serve a client that wrote without reading. Such a client has seen its own write, but
-/// not the earlier writes. A version vector would cover those too, so the client's next write would
-/// replace values that it never read.
+/// Single dots are needed for a client that wrote without reading. Such a client has seen its own
+/// write, but not the earlier writes of the same actor. A version vector cannot cover one without
+/// the others, so the client's next write would replace values that it never read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Context {
     /// One *run* for each actor: the actor's consecutive writes from 1 up to a counter.
@@ -135,8 +136,8 @@ impl Context {
         self.runs.0.len() + self.single_dots.len()
     }
 
-    /// Adds a write and all earlier writes of its actor. Use this only if all of those writes have
-    /// been seen, which is always true for the actor itself.
+    /// Adds `dot` and all earlier dots of its actor. The holder of this context must have seen all
+    /// of those writes. An actor has always seen its own writes, so it may pass its own dot.
     pub fn add_run(&mut self, dot: Dot) {
         self.runs.add(dot);
         self.single_dots

@@ -1,12 +1,12 @@
 //! Forwards a write to an owner (a replica) of its key, because only an owner may create a new
-//! version of the key. An owner never forwards a write that was forwarded to it, which limits the
-//! number of nodes that can apply it.
+//! version of the key. The owner never passes the write on to a further node. This limits the
+//! number of nodes that can apply the write.
 //!
-//! An owner confirms receipt immediately, and then has half of the remaining time to send the
-//! result. If the confirmation or the result times out, the write is sent to the next owner. Both
-//! owners may then apply the write. The operation id stays the same, so a later merge detects the
-//! duplicate. The exception is a counter increment in a `map` bucket, which would count twice. Such
-//! writes use [`WriteForwarder::at_most_once`].
+//! An owner confirms receipt immediately, and then has half of the time until the write's deadline
+//! to send the result. If the confirmation or the result times out, the write is sent to the next
+//! owner. Both owners may then apply the write. They use the same operation id, so a later merge
+//! detects the duplicate. That does not work for a counter increment in a `map` bucket, which would
+//! count twice. Such writes use [`WriteForwarder::at_most_once`].
 //!
 //! An owner that timed out is *overdue*: it may only be slow, and its result is still accepted.
 //! When no other owner is left to try, the forwarding node waits a while longer for that result.
@@ -142,8 +142,8 @@ impl WriteForwarder {
                 self.next_timeout_ms = now_ms + self.deadline_ms.saturating_sub(now_ms) / 2;
             }
             Input::Declined => {
-                // If the owner has already confirmed receipt, it is declining a duplicate message.
-                // It may still apply the original message.
+                // An owner that has confirmed receipt declines only a duplicate of the forwarded
+                // message. It may still apply the write from the original message.
                 self.may_be_applied |= self.is_receipt_confirmed;
                 self.try_next_owner(now_ms);
             }

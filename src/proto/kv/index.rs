@@ -2,8 +2,9 @@
 //! index rows from its own copies of the keys. The rows are not replicated
 //! (`docs/internals/adr/0033-indexes.md`).
 //!
-//! Each index row is a single byte string, called a *position*. It starts with the *term*, which is
-//! the truncated and escaped field value:
+//! Each index row is a single byte string. It also marks a place in the index's sort order, so the
+//! code calls it a *position*. It consists of the *term* (the truncated and escaped field value), a
+//! separator and the key:
 //!
 //! ```text
 //! position = [the value, cut to 256 bytes, with each byte 0 escaped as 0 255] 0 0 [key]
@@ -89,9 +90,9 @@ impl Type {
     }
 }
 
-/// Encodes a number as sortable bytes. The first part is the nearest `f64`. The second part is the
-/// rounding error for an integer, and 0 for any other number. It keeps large 64-bit integers
-/// distinct even if they round to the same `f64`.
+/// Encodes a number as sortable bytes: the nearest `f64`, followed by the rounding error. The error
+/// is 0 unless the number is an integer. It distinguishes large 64-bit integers that round to the
+/// same `f64`.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the float of a whole number is whole, and fits as that does"
@@ -128,7 +129,7 @@ pub struct Definition {
     pub of_type: Type,
 }
 
-/// An index as an owner stores it. It has no name, so indexes with different names but the same
+/// An index as an owner stores it. The index's name is omitted, so that two indexes with the same
 /// definition share their rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
@@ -374,8 +375,8 @@ pub struct SearchRequest {
 pub struct Candidates {
     pub positions: Vec<Blob>,
     /// The last position that the scan covered, or `None` if the scan reached the end. `positions`
-    /// is complete up to and including it. It may contain a key that the client is not allowed to
-    /// see, so do not reveal it.
+    /// is complete up to and including this position. Never reveal this position to the client: it
+    /// may contain a key that the client is not allowed to see.
     pub scanned_through: Option<Blob>,
 }
 

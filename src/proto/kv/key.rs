@@ -1,5 +1,5 @@
-//! Validates user keys and bucket names. Also defines the *index key*, under which a node's storage
-//! engine stores an object. It is unrelated to secondary indexes.
+//! Validates user keys and bucket names. Also defines `IndexKey`, the key under which a node's
+//! storage engine stores an object. Despite its name, `IndexKey` is unrelated to secondary indexes.
 //!
 //! ```text
 //! index key = [partition: u8][bucket: u32 big-endian][key: 1 to 1024 bytes]

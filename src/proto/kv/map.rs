@@ -7,8 +7,9 @@
 //! siblings = [the record as JSON, or a tombstone] [its items, as a value that expired at time 0]
 //! ```
 //! The second sibling counts as expired, so reads, lists, exports, watches and indexes see only the
-//! JSON value. A deleted record is purged like any other tombstone. The first sibling is computed
-//! from the second, so replicas that have seen the same writes hold the same bytes.
+//! first. A deleted record thus has no live sibling, and is purged like any other deleted key. The
+//! first sibling is computed from the second, so replicas that have seen the same writes hold the
+//! same bytes.
 //!
 //! Strongly consistent ("strong") fields are not part of the record. They are stored as one JSON
 //! object in a separate, strongly consistent bucket, under the same key: see [`patch_plain_json`].
@@ -416,8 +417,8 @@ pub fn integer_write_kinds(object: &Object) -> (bool, bool) {
 }
 
 /// The time until which a deleted record must be retained because it has *resets*. A reset is an
-/// item that marks a counter's removal. It keeps a concurrent add from restoring the counter's old
-/// value. `None` if the object is not a deleted record or has no resets.
+/// item that marks a counter's removal. Without it, a merge with a concurrent increment would bring
+/// back the counter's old value. `None` if the object is not a deleted record or has no resets.
 pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
     latest_write(object)?;
     if object.siblings.first()?.content != Content::Tombstone {
@@ -434,10 +435,11 @@ pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
     latest_reset_stamp.map(|stamp| (stamp.0 >> 16) + edit::RESET_RETENTION_MS)
 }
 
-/// The record's visible sibling, for delivery to an external system by a sink (a change exporter).
-/// The node id in its dot is replaced with the sum of the context's write counters. Versions
-/// compare by timestamp and then by dot. So at equal timestamps, the record that has seen more
-/// writes has the higher version.
+/// Returns the record's visible sibling with a version that a sink (an exporter of changes) can
+/// order. Versions compare by timestamp and then by dot. A merge can change the record without
+/// raising its timestamp, and the visible dot is only a hash. So the dot's node id is replaced with
+/// the sum of the context's write counters. At equal timestamps, the record that has seen more
+/// writes then has the higher version.
 pub fn sink_version(object: &Object) -> Option<Sibling> {
     let visible = object.siblings.first()?;
     let actor = Actor {

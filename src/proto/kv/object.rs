@@ -350,9 +350,9 @@ pub struct Update {
 }
 
 impl Update {
-    /// Omits the deduplication record. Call this if no node will apply the operation a second time.
-    /// On a busy key, the records would take as much space as a small value, in every message and
-    /// disk write.
+    /// Omits the deduplication record, to save space. Call this if no node will apply the operation
+    /// a second time. The records of a frequently written key are as large as a small value, and
+    /// are part of every message and disk write for that key.
     ///
     /// Deletions and operations with an idempotency key still get a record. A deletion needs its
     /// record to delay the purge of the tombstone.
@@ -381,8 +381,8 @@ pub struct NewVersion {
     /// this much.
     pub clock_lag_ms: u64,
     /// The highest timestamp of the tombstones that this node has purged (`proto::cluster::purge`).
-    /// A write to an empty key must get a higher timestamp. A purged tombstone may briefly return
-    /// from another replica, and must not win over the write.
+    /// A write to an empty key must get a higher timestamp. The key's purged tombstone may still
+    /// arrive from another replica, and must not win over the write.
     pub highest_purged_stamp: Option<Stamp>,
     pub dedup_clock: DedupClock,
     pub add_note_policy: AddNotePolicy,
@@ -394,9 +394,9 @@ pub struct NewVersion {
 pub struct DedupClock {
     pub now_ms: u64,
     /// Whether the node has just started. The stored expiry times may then refer to the monotonic
-    /// clock of the previous process. So every record deduplicates, even if it appears expired.
-    /// However, a record that appears expired never causes a write to be refused for having too
-    /// many idempotency keys.
+    /// clock of the previous process, so they are unreliable. Every record therefore still
+    /// deduplicates, even if it appears expired. But only records that appear unexpired count
+    /// towards the limit on idempotency keys per object.
     pub has_just_started: bool,
 }
 

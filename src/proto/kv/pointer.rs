@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// A JSON pointer contains a `~` that is not followed by `0` or `1`.
+/// The error for a JSON pointer in which a `~` is not followed by `0` or `1`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("in a JSON pointer, write `~` as `~0` and `/` as `~1`")]
 pub struct InvalidPointer;

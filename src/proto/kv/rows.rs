@@ -272,9 +272,9 @@ impl KeyedObject {
                 }
             }
             Kind::Siblings => {
-                // Clear each deduplication record's client context, to save space. The context
-                // stays `Some`, because a merge reads `Some` as "has an idempotency key" when it
-                // chooses the records to drop.
+                // Clear each deduplication record's client context, to save space. The context must
+                // stay `Some`, which marks a record that has an idempotency key. A merge uses that
+                // mark to choose which records to drop.
                 for client_context in object
                     .dedup_records
                     .iter_mut()
@@ -378,7 +378,7 @@ impl KeyedObject {
     }
 }
 
-/// A partition has too few available owners for a read quorum.
+/// The error if a partition has too few available owners for a read quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooFewOwners {
     pub available_count: usize,
@@ -464,7 +464,8 @@ pub fn assign_partitions(
     }
 }
 
-/// An owner sent rows that were not requested, or sent them out of order.
+/// The error for rows that were not requested or are out of order, and for an empty page that is
+/// not the last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnexpectedRows;
 

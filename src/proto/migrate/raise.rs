@@ -16,8 +16,8 @@ pub enum RaiseStep {
     /// Wait for the given member. It last announced an unsupported release, but may be about to
     /// announce a supported one.
     WaitFor(NodeId),
-    /// The given member is live and runs an older release than this node. So an operator may still
-    /// roll back the upgrade.
+    /// Do not end the rolling upgrade yet. The given member is live and runs an older release than
+    /// this node, so an operator may still roll the upgrade back.
     RollbackStillPossible(NodeId),
     Propose(Command),
 }
@@ -54,9 +54,9 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
     }
 
     // If a member is still recorded with an unsupported release, announce a supported release on
-    // its behalf. The member may be gone for good, or unable to announce its release. It must not
-    // block the other nodes from serving data. If it returns with its old binary, the other nodes
-    // refuse it.
+    // its behalf. The member may be permanently down, or unable to announce its release. Waiting
+    // for it would keep the format level too low for any node to serve data. If the member returns
+    // with its old binary, the other nodes refuse it.
     if let Some((node, member)) = unsupported_members.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement {

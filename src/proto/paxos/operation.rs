@@ -77,8 +77,8 @@ pub struct Request {
     /// operation had in that proposal. The list starts with the first proposal in which the
     /// operation changed the state, and includes every later retry.
     ///
-    /// The `Ballot` is not the proposal's own ballot, but the first version that the proposal
-    /// writes. The two have the same dot, but the version's timestamp may be higher.
+    /// Each `Ballot` here holds the dot and timestamp of the first version that the proposal
+    /// writes. The dot equals that of the proposal's ballot, but the timestamp may be higher.
     pub(super) attempts: Vec<(Ballot, OperationOutcome)>,
 }
 
@@ -196,9 +196,12 @@ impl CellState {
         }
     }
 
-    /// Returns `candidate`, raised above all earlier versions if necessary. A higher ballot does
-    /// not ensure a higher version: a proposal that skips the prepare round reuses the previous
-    /// ballot's timestamp, but takes its version's timestamp from the clock.
+    /// Returns the version for a proposal's writes: `candidate`, with its timestamp raised above
+    /// all earlier versions if necessary.
+    ///
+    /// An earlier version can exceed `candidate` although its ballot was lower. A proposal that
+    /// skips the prepare round keeps the old timestamp in its ballot, but gives its version the
+    /// current time.
     pub(super) fn next_version(&self, candidate: Ballot) -> Ballot {
         match self.dedup_records.last() {
             Some(newest) if (newest.stamp, newest.dot) >= (candidate.stamp, candidate.dot) => {
@@ -352,8 +355,8 @@ impl CellState {
             });
         }
 
-        // `row.apply` detects a repeated idempotency key only while the row holds the job. The
-        // deduplication records still detect it for a while after the job is done.
+        // Check the deduplication records first. They detect a repeated idempotency key for a while
+        // after the job is done, whereas `row.apply` detects it only while the row holds the job.
         let reply = match self.find_idempotency_record(idempotency_key, retention) {
             Some(record) if record.request_digest == digest => {
                 Reply::Duplicate(Tag::from_version(record.stamp, record.dot))

@@ -15,9 +15,9 @@ use crate::mutant::Mutant;
 /// Records that a majority has accepted `ballot`, and under which epoch and purge floor. The epoch
 /// rises when the key's owners change. The purge floor rises when tombstones are purged.
 ///
-/// A node holds a promise only in memory, and uses it at most once: starting any proposal for the
-/// key discards it. That proposal may be chosen even if it times out, so the state under `ballot`
-/// may no longer be the latest.
+/// A node holds a promise only in memory, and discards it when it starts any proposal for the key.
+/// Even if that proposal times out, it may have been chosen, which would make the state under
+/// `ballot` outdated.
 #[derive(Debug, Clone)]
 pub struct Promise {
     pub ballot: Ballot,
@@ -43,10 +43,10 @@ impl Promise {
     /// If the promise is still valid, returns the cell (the key's Paxos state) on which the next
     /// proposal may build. `local_copy` is this node's replica of the key.
     ///
-    /// An owner normally rejects a stale proposal because it stores a higher ballot. A purge
-    /// removes the stored ballots. After that, only the purge floor stops such a proposal, and the
-    /// owners of a later epoch do not know that floor. So the promise is valid only while both the
-    /// epoch and the floor are unchanged.
+    /// The promise is valid only while the epoch and the purge floor are unchanged. An owner
+    /// normally rejects a stale proposal because it stores a higher ballot, but a purge removes
+    /// that ballot. The raised floor then rejects the proposal. The epoch matters because the
+    /// owners of a later epoch do not know the raised floor.
     pub fn into_base_cell(
         self,
         local_copy: Option<&Object>,

@@ -24,8 +24,8 @@ use ringfort_base::id::NodeId;
 
 /// The most requests in one proposal. The driver reserves this many dots (write ids) per proposal.
 pub const BATCH_REQUESTS_MAX: u64 = 64;
-/// The timeout of one round. It doubles after each failed proposal, because the disks may be slow.
-/// It grows to at most 8 times this value.
+/// The initial timeout of one round. The timeout doubles after each failed proposal, because the
+/// disks may be slow. It grows to at most 8 times this value.
 const INITIAL_ROUND_TIMEOUT_MS: u64 = 250;
 /// The base for the random pause before a retry, after too few owners responded.
 const NO_QUORUM_PAUSE_MS: u64 = 20;
@@ -89,8 +89,8 @@ pub enum ProposerEffect<T> {
         ballot: Ballot,
         proposal: Arc<Object>,
     },
-    /// Forward the request to the first live owner, without retrying. If that owner is this node,
-    /// or if the request certainly did not arrive there, pass the request back to
+    /// Forward the request to the first live owner, and send it at most once. If that owner is
+    /// this node, or if the request certainly did not arrive there, pass the request back to
     /// [`Proposer::push`] with `never_forward` set.
     Forward {
         ticket: T,
@@ -372,10 +372,10 @@ impl<T> Proposer<T> {
         let state_before_batch = has_retries.then(|| state.clone());
         let batch = select_batch(&mut self.queue, ballot);
 
-        // Advance the cluster time and the retention clock by the duration of the prepare round.
-        // Another proposer may have stored an idempotency key during that round. Measured from the
-        // start of the round, that key would expire later than its maximum lifetime allows. It
-        // would then be pruned as invalid.
+        // The clocks in `params` were read before the prepare round, so advance them by its
+        // duration. Another proposer may have stored an idempotency key during that round. By the
+        // old clock reading, that key's expiry would lie further ahead than its maximum lifetime
+        // allows, so the key would be pruned as invalid.
         let (mut context, mut retention) = (params.context, params.retention);
         context.time.now_ms += now_ms.saturating_sub(*started_at_ms);
         retention.clock.now_ms += now_ms.saturating_sub(*started_at_ms);
@@ -568,10 +568,10 @@ fn select_batch<T>(
     });
     let mut batch: Vec<_> = (0..BATCH_REQUESTS_MAX).zip(eligible_requests).collect();
 
-    // No request has a response yet, so every order is linearizable. Shuffle the batch, because in
-    // arrival order the client with the lowest latency would win every compare-and-set. Reads come
-    // last, so that they return the newest value. `UndoTake` cancels a worker's lease on a job. It
-    // comes first, so that no other operation treats that lease as expired.
+    // No request has a response yet, so every order is linearizable. `UndoTake`, which cancels a
+    // worker's lease on a queued job, comes first, before another operation can treat that lease as
+    // expired. Reads come last, so that they return the newest value. The rest is shuffled, because
+    // in arrival order the client with the lowest latency would win every compare-and-set.
     batch.sort_by_cached_key(|(arrival_index, queued)| {
         let operation = &queued.request.operation;
         (
@@ -596,8 +596,8 @@ fn apply_batch<T>(
 ) -> bool {
     let mut is_changed = false;
 
-    // Each applied request gets a higher version than the one before. An external system that
-    // receives the changes keeps only a key's highest version, so that must be the last write.
+    // Give each request a higher version than the one before, so that the last write has the
+    // highest version. External systems that receive the changes keep only a key's highest version.
     for (dot_offset, (_, queued)) in (0..).zip(batch) {
         let QueuedRequest {
             request,

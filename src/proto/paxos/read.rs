@@ -51,9 +51,10 @@ impl FastRead {
         }
     }
 
-    /// Makes the result uncertain if one of these owners does not respond, or has a higher ballot
-    /// than the majority. A proposal that skipped the prepare round may have reached only that
-    /// owner, and anti-entropy repair could later spread it to a majority.
+    /// Requires a response from each of these owners. The result is uncertain if one of them does
+    /// not respond, or has a higher ballot than the majority. Such an owner may hold the only copy
+    /// of a proposal that skipped the prepare round. Anti-entropy repair could spread that copy to
+    /// a majority after the read.
     #[must_use]
     pub fn with_required_owners(self, required_owners: Owners) -> Self {
         Self {

@@ -51,9 +51,9 @@ impl Job {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// A hash of the whole job. An eviction identifies its job by this hash. The hash changes if
-    /// the job is retried and dies again. So a delayed eviction cannot remove the job in its newer
-    /// state, which is not archived yet.
+    /// A hash of the whole job. After a job is archived, its eviction from the group identifies it
+    /// by this hash. If the job is retried and dies again before the eviction arrives, the hash
+    /// differs. So the eviction cannot remove that newer state, which is not archived yet.
     pub fn fingerprint(&self) -> Tag {
         Tag(xxhash_rust::xxh3::xxh3_64(self.to_json().as_bytes()))
     }

@@ -9,8 +9,9 @@ use super::row::{JobStage, QueueRow};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 
-/// `now_ms` is the current time according to the sender, which is handling a worker's dequeue. The
-/// sender uses the same time for the dequeue itself, so both nodes agree on which jobs are ready.
+/// In `Offer` and `Wait`, the sender is handling a worker's dequeue, and `now_ms` is its current
+/// time. The sender uses the same time for the dequeue itself, so both nodes agree on which jobs
+/// are ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueRequest {
     /// Requests the keys of up to `limit` ready rows.

@@ -123,8 +123,8 @@ pub struct Span {
     pub start_ms: u64,
     #[serde(rename = "ms")]
     pub duration_ms: u64,
-    /// A substitute start time, used while the real start lies in the future after a clock jump.
-    /// The real start is retained, because the current clock may be the wrong one.
+    /// Replaces `start_ms` while `start_ms` lies in the future because the clock has jumped back.
+    /// `start_ms` is retained, because the clock may be wrong now and be corrected later.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "again")]
     pub substitute_start_ms: Option<u64>,
@@ -277,8 +277,9 @@ impl Job {
     /// Why the job must be marked dead at `time`, or `None` if it stays live.
     pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<CauseOfDeath> {
         let now_ms = time.now_ms;
-        // If the enqueue time lies more than a TTL in the future, the clocks have jumped back. The
-        // job's age is then unknown, so the job counts as expired, provided that the clocks agree.
+        // A job also counts as expired if its enqueue time lies more than a TTL in the future. The
+        // time has then jumped back, so the job's age is unknown. This rule applies only while the
+        // nodes' clocks agree with each other.
         let is_too_old = |ttl_ms| {
             now_ms >= self.enqueued_ms.saturating_add(ttl_ms)
                 || (time.uncertainty_ms == 0
@@ -309,8 +310,9 @@ impl RowHeader {
         serde_json::from_slice(&[header_json, b"}"].concat()).ok()
     }
 
-    /// The time until a take could succeed. An earlier take would waste a Paxos round. `None` if
-    /// the row has no live job.
+    /// The time until a take could succeed, or `None` if the row has no live job. An earlier take
+    /// would waste a Paxos round. Returns 0 if the row's time lies in the future after a clock
+    /// jump.
     pub fn ready_in_ms(self, now_ms: u64) -> Option<u64> {
         let remaining_ms = self.ready_at_ms?.saturating_sub(now_ms.max(self.time_ms));
         Some(if is_in_the_future(self.time_ms, now_ms) {
@@ -407,9 +409,9 @@ impl QueueRow {
     /// Ends the lease of the running job and refunds its attempt. Returns whether a job was
     /// running.
     ///
-    /// After a restore from a backup, the job's worker will never report a result. The job should
-    /// rerun at once. The stateful objects that it called then still remember the idempotency keys
-    /// of those calls, and do not execute them twice.
+    /// Call this after a restore from a backup, because the job's worker will never report a
+    /// result. The job should rerun at once, while the deployed app's stateful objects still
+    /// remember the idempotency keys of its earlier calls. Those calls are then not executed twice.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
             return false;

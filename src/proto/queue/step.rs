@@ -1,8 +1,12 @@
-//! The state transitions, or steps, of a group of jobs. A put enqueues a job, a take leases it to a
-//! worker, and a report gives the worker's result. A job is dead once it has expired or permanently
-//! failed. A group is stored as one row. Its oldest dead jobs move to the archive, where each has
-//! its own row. An app object is a stateful object of the deployed app. Steps and replies are sent
-//! between nodes, so their variants are appended, never reordered.
+//! The state transitions (steps) of a group of queued jobs. A put enqueues a job, a take leases it
+//! to a worker, and a report gives the worker's result. Steps and replies are sent between nodes,
+//! so their variants are appended, never reordered.
+//!
+//! A group is stored as one row. A job is dead once it has expired or permanently failed. The
+//! group's oldest dead jobs move to the archive, where each has its own row.
+//!
+//! Jobs are enqueued by clients, by other jobs, and by app objects (stateful objects of the user's
+//! deployed app).
 
 #[cfg(test)]
 mod tests;
@@ -61,8 +65,8 @@ pub enum QueueStep {
     /// A put by a parent job that runs in the deployed app. The `Tag` is the parent's id. If the
     /// parent is dead, a put with the parent's idempotency key does not count as a duplicate.
     PutByJob(NewJob, Tag, Reserve),
-    /// A take that does not use an attempt up front. It is for workers that survive a job's crash,
-    /// and so can report the crash with [`Report::FailAndCountAttempt`].
+    /// A take that does not count as an attempt yet. It is for workers that survive a job's crash.
+    /// Such a worker counts the attempt afterwards, with [`Report::FailAndCountAttempt`].
     UnchargedTake {
         lease_ms: u64,
     },
@@ -463,8 +467,8 @@ impl QueueRow {
         }
 
         // An app object (the only caller that sets the enqueue time) may repeat its put after the
-        // queue has forgotten the idempotency key. Derive the job id from that key, so that both
-        // jobs get the same id and workers can detect the duplicate.
+        // queue has forgotten the idempotency key. Derive the job id from that key, so that the
+        // original job and its duplicate get the same id. Workers can then detect the duplicate.
         let id = if new_job.enqueued_ms.is_some() {
             idempotency_hash.unwrap_or(id)
         } else {

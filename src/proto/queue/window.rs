@@ -1,5 +1,5 @@
-//! A *window* caches the earliest rows of one job queue on one node, to offer their jobs to
-//! workers.
+//! A *window* is one node's cache of the rows at the front of a job queue. The node offers the jobs
+//! in those rows to workers.
 //!
 //! A row stores one group of jobs. Its *ready time* is when its first job may run, and the queue's
 //! `ready` index sorts the rows by ready time. The caller loads rows from that index into the
@@ -113,8 +113,8 @@ impl Window {
             return;
         }
 
-        // Keep the reservation if the version is unchanged: the Paxos prepare phase of a dequeue
-        // rewrites the stored row with the same value.
+        // Keep the reservation if the row's value is unchanged. The Paxos prepare phase of a
+        // dequeue causes such an update: it rewrites the stored row with the same value.
         let reserved_until_ms = old_entry
             .filter(|old_entry| old_entry.version_hash == version_hash)
             .map_or(0, |old_entry| old_entry.reserved_until_ms);

@@ -41,8 +41,9 @@ pub const MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 4 * BATCH_BYTES_T
 pub const BATCH_KEYS_MAX: usize = 500;
 /// The most keys in [`BucketDiff::sample_keys`].
 const SAMPLE_KEYS_MAX: usize = 10;
-/// The version (level) of the data format that every site accepts. From level 4, the objects of
-/// `map` buckets also carry [deduplication records](map::KeyedAdds) for counter increments.
+/// The version (level) of the data format that every site accepts. At this level, the objects of
+/// `map` buckets omit the [deduplication records](map::KeyedAdds) for counter increments. Those
+/// records need level 4.
 pub const BASE_FORMAT_LEVEL: FormatLevel = crate::level::LEVEL_ONE;
 /// The stored offset between the sites' clocks is corrected only if it is wrong by more than this.
 /// Each correction costs a write to the cluster's Raft log.
@@ -175,12 +176,13 @@ pub fn is_valid_object(object: &Object, kind: Kind) -> bool {
         && (kind == Kind::Siblings || object.siblings.len() <= 1)
 }
 
-/// Returns how much longer a linked bucket must retain this tombstone.
+/// Returns how much longer a bucket that the sites share must retain this tombstone.
 ///
 /// In a `map` bucket, a tombstone stores how much the deletion removed from each counter. Suppose
-/// the tombstone is purged and the key is written again. The new version lacks those amounts, and
-/// replaces the tombstone on the other site too. A concurrent increment would then bring back the
-/// whole deleted count.
+/// the tombstone is purged early and the key is written again. The new version lacks those amounts,
+/// and replaces the tombstone on the other site too. If that site has concurrently incremented a
+/// counter, the merge no longer subtracts the removed amount, so the whole deleted count comes
+/// back.
 pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
     match map::resets_expire_at_ms(object) {
         Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),

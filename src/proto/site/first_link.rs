@@ -45,8 +45,8 @@ impl BucketContents {
         !self.has_expiring_records
     }
 
-    /// Assumes that the unread keys hold values and counters. Call it for a bucket that is too
-    /// large to scan completely.
+    /// Assumes that the unread keys hold values and, in a `map` bucket, both assigned numbers and
+    /// increments. Call it for a bucket that is too large to scan completely.
     pub fn assume_unread_keys_hold_data(&mut self, kind: Kind) {
         self.has_values = true;
         self.has_assigned_numbers = kind == Kind::Map;

@@ -57,9 +57,9 @@ pub struct SourceImportState {
     /// remove too many keys.
     pub blocked_file: Option<FileHash>,
     pub approved_file: Option<FileHash>,
-    /// The bucket's key count from before the first import whose removals were blocked. The
-    /// percentage of removed keys is computed from this count. The current count would understate
-    /// that percentage, because a blocked file still adds its new rows.
+    /// The bucket's key count before the first blocked import. The percentage of keys that a file
+    /// would remove is computed from this count. The current count would understate that
+    /// percentage, because a blocked import may still add its new rows.
     pub key_count_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
@@ -68,9 +68,9 @@ pub struct SourceImportState {
 /// A file that the bucket is known to contain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportedFile {
-    /// The fencing token of the last attempt that confirmed the bucket's contents. Only the next
-    /// attempt may rely on this record, because an attempt in between may have changed the bucket
-    /// without reporting.
+    /// The fencing token of the last attempt that confirmed the bucket's contents. Only the attempt
+    /// with token `fence + 1` may rely on this record. A larger gap means that another attempt ran
+    /// in between, and may have changed the bucket without reporting.
     pub fence: u64,
     pub bucket_id: BucketId,
     pub hash: FileHash,
@@ -262,7 +262,7 @@ impl Source {
         if run.outcome() == LedgerOutcome::Missed {
             self.consecutive_misses = self.consecutive_misses.saturating_add(1);
             // A miss writes nothing, so the bucket still contains the imported file. Advance the
-            // file's fencing token, so that the next attempt can still rely on it.
+            // file's fencing token, so that the next attempt can still skip importing that file.
             if let Some(imported_file) = &mut self.import_state.imported_file
                 && imported_file.fence + 1 == fence
             {
@@ -305,8 +305,9 @@ impl Source {
             })
     }
 
-    /// Returns the failure that needs an operator's attention, if any. Misses count only once they
-    /// outnumber the cluster's members, because the file may be reachable from only one machine.
+    /// Returns the failure that needs an operator's attention, if any. Consecutive misses are
+    /// reported only once they reach `ALARM_MISSES_MIN` and outnumber the cluster's members. Every
+    /// member should get a try, because the file may be reachable from only one of them.
     pub fn failure_to_report(&self, task: &Task, member_count: usize) -> Option<ImportFailure> {
         let last_history_row = task
             .ledger_rows

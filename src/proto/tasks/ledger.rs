@@ -83,8 +83,7 @@ pub struct TaskAttempt {
     /// The number of this attempt within its run, starting at 1.
     pub number: u32,
     pub began_ms: u64,
-    /// The run's most recent holder (node or program) that was replaced because it stopped sending
-    /// heartbeats.
+    /// The last node or program that lost this run because it stopped sending heartbeats.
     pub taken_over_from: Option<AttemptHolder>,
 }
 

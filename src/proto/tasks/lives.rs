@@ -4,8 +4,8 @@
 //!
 //! Each lock belongs to a named set of locks, called a *register*. A lock's stored row names the
 //! session that holds it, while this table records whether that session is alive. Retiring a
-//! session thus frees all of its locks at once. The row is updated only when another program
-//! requests the lock.
+//! session thus frees all of its locks at once. A freed lock's row keeps naming the retired session
+//! until another program requests the lock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

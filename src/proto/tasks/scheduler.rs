@@ -6,13 +6,13 @@
 //! handled. A *program* is a user's external process. An attempt's *holder* is the node or program
 //! that runs it. An attempt's *fence* is its fencing token.
 //!
-//! Each heartbeat grants the holder a *lease*: it may work for nine tenths of its heartbeat
-//! timeout. These rules ensure that a lease expires before its attempt is revoked:
+//! Each heartbeat grants the holder a *lease*: the right to work for nine tenths of the holder's
+//! heartbeat timeout. These rules ensure that a lease expires before its attempt is revoked:
 //! 1. An attempt is revoked only after a whole heartbeat timeout without a heartbeat. A new leader
 //!    restarts that timeout.
 //! 2. A lease counts from the moment at which a majority last confirmed the leader.
 //! 3. Once the leader has decided to revoke an attempt, it no longer renews the lease.
-//! 4. A leader responds only after committing its `AnnounceLeader` command. From then on, the
+//! 4. A leader responds only after committing its `AnnounceLeader` command. After that commit, the
 //!    replicated state refuses delayed decisions of earlier leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,8 +69,8 @@ pub enum TaskRequest {
         program: Program,
         register: BucketId,
     },
-    /// Retires this session if it has timed out, which frees its locks. Sent when another program
-    /// requests one of those locks.
+    /// Retires the given session if it has timed out, which frees its locks. Sent when another
+    /// program requests one of those locks.
     RetireIfTimedOut(ProgramSession),
 }
 
@@ -143,17 +143,17 @@ pub struct Scheduler {
     /// Whether there was an earlier leader. If so, some live programs may not have sent a heartbeat
     /// to this leader yet.
     had_earlier_leader: bool,
-    /// The start of the current period of uninterrupted leadership, and the time of the latest
-    /// activity in it. The leader has missed no heartbeat in this period.
+    /// `(start, latest activity)` of the current period of uninterrupted leadership, in monotonic
+    /// time. The leader has missed no heartbeat in this period.
     active_period_ms: Option<(u64, u64)>,
     timers: BTreeMap<String, TaskTimers>,
     programs: ProgramTable,
     /// The ids of the sessions that the scheduler has decided to retire. They get no further lease,
     /// even if the `Retire` command is lost.
     retiring_sessions: BTreeSet<u64>,
-    /// For the start rate limit: the current second, and the task revisions at which attempts
-    /// started in it. A revision identifies one start, because all tasks draw their revisions from
-    /// one counter, and each start gives its task a new revision.
+    /// `(current second, starts in that second)`, to enforce `TASK_STARTS_PER_S_MAX`. Each start is
+    /// identified by its task's revision. That is unique: all tasks draw their revisions from one
+    /// counter, and each start gives its task a new revision.
     starts_this_second: (u64, BTreeSet<u64>),
 }
 
@@ -267,7 +267,8 @@ impl Scheduler {
         step.unwrap_or_else(|error| SchedulerStep::Respond(TaskResponse::Refused(error)))
     }
 
-    /// Refuses the requests of a session that is retired or about to be.
+    /// Refuses the request of a retired session. If the session's retirement is decided but not yet
+    /// committed, proposes it again. Returns `None` for all other requests.
     fn refuse_retired_session(
         &mut self,
         tasks: &Tasks,
@@ -554,8 +555,9 @@ impl Scheduler {
         if let Some(session) = &attempt.holder.session
             && !tasks.sessions.is_retired(session)
         {
-            // Ignore an error, such as another process now using the program's name. Only the
-            // fencing token decides who holds an attempt.
+            // Recording the heartbeat can fail, for example if another process now uses the
+            // program's name. Renew the lease anyway: only the fencing token decides who holds an
+            // attempt.
             let _heartbeat_result = self.record_heartbeat(session, &attempt.holder, now);
         }
 
@@ -598,7 +600,8 @@ impl Scheduler {
     }
 }
 
-/// The length of a lease. A tenth of the heartbeat timeout is left as a margin for clock drift.
+/// The length of a lease: nine tenths of the heartbeat timeout, minus the time since a majority
+/// confirmed the leader. The remaining tenth is a margin for clock drift.
 fn lease_ms(timeout_ms: u64, now: LeaderClocks) -> u64 {
     let unconfirmed_ms = if Mutant::LeaseWithoutAMajority.is_on() {
         0
@@ -702,7 +705,8 @@ impl TaskTimers {
             });
         }
 
-        // An attempt can be this old if the whole cluster was switched off, for example overnight.
+        // An attempt can outlast its time limit plus the allowed start delay if the whole cluster
+        // was switched off, for example overnight.
         let is_too_old = |attempt: &TaskAttempt| {
             now.wall_ms
                 > attempt.began_ms + definition.time_limit_ms + definition.start_delay_ms_max

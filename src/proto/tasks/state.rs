@@ -83,8 +83,7 @@ pub struct Task {
     pub replaced_schedule: Option<(Schedule, u64, u64)>,
     /// When a manual run was last requested.
     requested_ms: u64,
-    /// The time of the last request for a manual run that has been handled, by starting the run or
-    /// recording it as missed.
+    /// The `requested_ms` of the last manual run that was started or recorded as missed.
     handled_request_ms: u64,
     /// The fencing token of the latest attempt.
     pub fence: u64,
@@ -183,7 +182,7 @@ pub enum Decision {
     NextAttempt { holder: AttemptHolder },
     /// Ends an attempt whose holder reported nothing.
     ExpireAttempt { note: String },
-    /// Ends a run that is waiting for a retry, without that retry.
+    /// Cancels a run's pending retry, and ends the run.
     AbandonRun,
     /// Writes the ledger row for ticks that will not run.
     SkipTicks {
@@ -275,8 +274,8 @@ impl Tasks {
             }
             TaskCommand::Remove { name } => {
                 let task = self.find(&name)?;
-                // Refuse, because a new task of this name could start while the old holder is still
-                // running.
+                // Refuse to remove a continuous task while it runs. A new task of the same name
+                // could otherwise start before the old holder has stopped.
                 if task.definition.runs_continuously() && task.run.is_some() {
                     return Err(TaskError::conflict(
                         &name,
@@ -452,8 +451,8 @@ impl Tasks {
         }
     }
 
-    /// Updates a node's local task state from `cluster_tasks`. Each node has such a state for the
-    /// tasks that run on every node ([`On::Each`]).
+    /// Updates `self`, a node's local task state, from the replicated `cluster_tasks`. The local
+    /// state holds only the tasks that run on every node ([`On::Each`]).
     pub fn sync_from_cluster(&mut self, cluster_tasks: &Self, now_ms: u64) {
         let removed_tasks = self.by_name.iter().filter(|(name, task)| {
             cluster_tasks
@@ -483,8 +482,8 @@ impl Tasks {
                 ..Task::clone(cluster_task)
             });
 
-            // Cap the cursor at the current time. The cluster's copy of this task is never rewound,
-            // so its cursor may stem from a wrong clock.
+            // `cluster_task.cursor_ms` may have been set by a clock that was ahead, and it is never
+            // rewound. So cap it at the current time.
             task.redefine(
                 cluster_task.definition.clone(),
                 cluster_task.cursor_ms.min(now_ms),
@@ -529,9 +528,9 @@ impl Task {
             return None;
         }
 
-        // If the clock had reached the old cursor gradually, all ticks before that time would have
-        // been handled. So an unhandled tick shows a jump. Being past the old cursor by more than
-        // the allowed start delay also counts as a jump.
+        // Had the clock advanced gradually, all ticks before `cursor_before_rewind_ms` would have
+        // been handled. An unhandled tick before that time therefore shows a jump. It also counts
+        // as a jump if the clock is past that time by more than the allowed start delay.
         let has_clock_jumped = now_ms
             > self.cursor_before_rewind_ms + self.definition.start_delay_ms_max
             || self
@@ -545,8 +544,10 @@ impl Task {
     /// Whether the cursor must move back to the present, because the clocks have stepped back. A
     /// cursor in the future makes upcoming ticks count as already handled.
     ///
-    /// The task cannot know whether the old or the new time is right. It trusts the new time,
-    /// unless the latest ledger rows show that the next tick has already run.
+    /// The task cannot know whether the old or the new time is right. It never rewinds after a step
+    /// of up to `CLOCK_STEP_MS_MAX`, and always after one above `CURSOR_AHEAD_MS_MAX`. In between,
+    /// it rewinds if the next tick counts as handled, but neither the current run nor the latest
+    /// ledger rows show that the tick ran.
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
         let is_blocked = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_recently(tick_ms);

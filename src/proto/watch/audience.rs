@@ -39,7 +39,8 @@ struct RetainedEvent<E> {
 struct WatchedPrefix<S> {
     client_count: usize,
     last_leave_ms: u64,
-    /// A client has missed an event if its last event number is below this value.
+    /// The lowest event number from which a client can resume. A client whose last seen number is
+    /// lower may have missed an event, and gets a reset.
     resumable_from_number: u64,
     event_numbers: VecDeque<u64>,
     signal: S,

@@ -14,8 +14,8 @@ use ringfort_base::id::NodeId;
 const FEED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The memory that a key takes in addition to its bytes.
 pub(super) const KEY_OVERHEAD_BYTES: usize = 48;
-/// The maximum number of keys in one response. At this limit, the response fits into a message even
-/// if every key has the maximum length.
+/// The maximum number of keys in one response. This many keys fit into one network message, even if
+/// every key has the maximum length.
 const PAGE_KEYS_MAX: usize = 1024;
 /// A poller (a polling node) is removed after this long without a poll. Its next poll reports a gap
 /// ([`FeedPage::has_gap`]).

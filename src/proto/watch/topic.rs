@@ -11,8 +11,8 @@ pub const GENERATED_KEY_BYTES_MAX: usize = 45;
 const COUNTER_BITS: u32 = 12;
 
 /// Keys stay in ascending order if the clock steps back by up to this much. After a larger step,
-/// the keys restart from the new time. Without this limit, a clock that was once far ahead would
-/// leave this node's timestamps in the future, and its keys would sort after all other nodes' keys.
+/// the keys restart from the new time. Without this limit, a node whose clock was once far ahead
+/// would keep using future timestamps. Its keys would then sort after all other nodes' keys.
 pub const STEP_BACK_MS_MAX: u64 = dates::AHEAD_MS_MAX;
 
 /// Generates one node's keys in ascending order.

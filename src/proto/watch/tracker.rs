@@ -21,8 +21,8 @@ use ringfort_base::id::{NodeId, PartitionId};
 /// An owner counts as responsive for this long after a response. This is long enough for one long
 /// poll to be lost and for the next one to return.
 const OWNER_TIMEOUT_MS: u64 = 3500;
-/// The first reset is delayed by up to this long, until every owner has responded. Without the
-/// delay, each owner's first response would cause another reset.
+/// How long the first reset waits for every owner to respond. An owner's first response always
+/// reports a gap, so without the wait each one would cause another reset.
 const FIRST_RESET_WAIT_MS: u64 = 1000;
 /// While changes may go unnoticed, clients get a reset this often.
 const RESET_INTERVAL_MS: u64 = 5000;
@@ -68,16 +68,17 @@ struct PendingRead {
 #[derive(Debug)]
 struct LastRead {
     read_context: Context,
-    /// The causal context that the owner reported for the last deletion, if the read found no
-    /// object. Such a read returns an empty context, so only the reported context distinguishes one
-    /// deletion from the next. A read finds no object after a deletion in a strong (linearizable)
-    /// bucket, and after a tombstone is purged.
+    /// The causal context that an owner reported for the last deletion. It is set only if the read
+    /// found no object, as happens after a deletion in a strong (linearizable) bucket or after a
+    /// tombstone purge. `read_context` is then empty, so only this field distinguishes one deletion
+    /// from the next.
     deletion_context: Context,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TrackerEffect {
-    /// Read this key by quorum. The read must fail unless it includes the reporter's copy.
+    /// Read this key by quorum. `reporter` is an owner that reported the change, and the read must
+    /// fail unless it includes that owner's copy.
     Read {
         key: Blob,
         reporter: Option<NodeId>,
@@ -186,8 +187,8 @@ impl Tracker {
         };
 
         owner.cursor = Some(page.next_cursor);
-        // An owner with a newer layout does not count as responsive. This node's layout is then
-        // outdated, so it may be polling the wrong owners.
+        // Do not count an owner with a newer layout as responsive. This node's layout is outdated,
+        // so this node may be polling the wrong owners.
         if page.layout_version <= self.layout_version {
             owner.last_response_ms = Some(now_ms);
         }
@@ -351,7 +352,8 @@ impl Tracker {
                 .map(|(node, _)| *node)
                 .filter(|node| self.is_responsive(*node, now_ms));
             // Prefer this node's copy, which needs no network request. After a failed read, take
-            // the first reporter, because `finish_read` has moved the failed one to the end.
+            // the first reporter in the list: `finish_read` has moved the failed reporter to the
+            // end.
             let reporter = responsive_reporters.min_by_key(|node| {
                 *node != self.local_node || pending_read.failing_since_ms.is_some()
             });
@@ -361,8 +363,8 @@ impl Tracker {
                 return Some(TrackerEffect::Read { key, reporter });
             }
 
-            // Only unresponsive owners have reported the write. The write may still be
-            // acknowledged, so defer the read until one of them responds again.
+            // Any remaining reports come from unresponsive owners. The reported write may still be
+            // acknowledged to its client, so defer the read until one of them responds again.
             if !pending_read.reports.is_empty() {
                 self.deferred_keys.insert(key.clone());
                 self.merge_pending(

@@ -135,9 +135,9 @@ impl Cluster {
         }
     }
 
-    /// How far this node's clock may be behind the cluster's time. Add the result to an expiry time
-    /// that was computed from the local clock. Otherwise that time would pass early by the
-    /// cluster's time.
+    /// How far this node's clock may be behind the cluster's time. Add the result to any expiry
+    /// time that was computed from the local clock. Without that correction, the cluster's time
+    /// would reach the expiry time too early.
     pub fn local_clock_lag_ms(&self) -> u64 {
         match self.time() {
             Some(time) if time.uncertainty_ms > 0 => {
@@ -147,9 +147,9 @@ impl Cluster {
         }
     }
 
-    /// Whether this node knows the clocks of all owners, or has waited long enough for them.
-    /// Because of the time limit, this check suits work that must continue while most nodes are
-    /// unreachable.
+    /// Whether this node knows the clocks of all owners, or has run for longer than
+    /// `TASK_POLL_DELAY_MS_MAX`. The result thus always becomes true, so this check suits work that
+    /// must continue while most nodes are unreachable.
     pub fn has_waited_for_clocks(&self) -> bool {
         if time::millis(self.started_at.elapsed()) > TASK_POLL_DELAY_MS_MAX {
             return true;

@@ -1,8 +1,9 @@
-//! Chooses the node for work that any node can do. Examples are running the deployed app's stateful
-//! objects, timers and jobs, and replicating to another cluster. A node is *fit* if it is up and
-//! serving, and neither impaired nor drained (taken out of client traffic by an operator). An unfit
-//! node still votes in Raft and responds to requests. It is chosen for work only if no fit node is
-//! left.
+//! Chooses which node does work that any node could do. Examples of such work are replicating to
+//! another cluster, and running the deployed app's stateful objects, timers and jobs.
+//!
+//! A node is *fit* if it is up and serving, has no `Impairment`, and is not drained (taken out of
+//! client traffic by an operator). An unfit node is chosen only if no fit node is left. It still
+//! votes in Raft and responds to requests.
 
 use std::sync::atomic::Ordering;
 
@@ -56,8 +57,8 @@ impl Cluster {
     }
 
     /// Returns the candidates that are up, in order of preference: first the fit nodes, then the
-    /// unfit nodes that serve data, then the rest. Nodes with the same peer statuses compute the
-    /// same order.
+    /// unfit nodes that serve data, then the rest. Two nodes compute the same order if they have
+    /// the same view of the cluster's status.
     pub fn live_by_fitness(&self, candidates: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
         let mut live_nodes: Vec<NodeId> = candidates
             .into_iter()

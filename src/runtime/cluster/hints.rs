@@ -17,14 +17,14 @@ use ringfort_store::hints::{HintFiles, hint_bytes};
 /// The size at which a segment is closed. It then holds about 17,000 keys of 24 bytes. A key
 /// appears at most once per segment, however often it is written.
 const SEGMENT_BYTES: u64 = 512 * 1024;
-/// The size limit of the open segment, which keeps growing while hints cannot be saved. Further
-/// hints are dropped.
+/// The size limit of the open segment. That segment grows beyond `SEGMENT_BYTES` while hints cannot
+/// be saved. At this limit, new hints are dropped.
 const OPEN_SEGMENT_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
 /// The size limit of the hints for all nodes together. It fits 34 million keys of 24 bytes, or
 /// three days at 111 writes a second.
 const DISK_BYTES_MAX: u64 = 1 << 30;
-/// If at most this many hints of a segment cannot be delivered, they move to the end of the queue.
-/// If more deliveries fail, the receiving node probably refuses everything, so the same segment is
+/// The maximum number of a segment's failed hints that are moved to the end of the queue. If more
+/// hints have failed, the receiving node probably refuses everything, so the same segment is
 /// retried.
 const REQUEUED_HINTS_MAX: usize = 1000;
 
@@ -196,8 +196,8 @@ impl Hints {
         }
     }
 
-    /// Loads a node's next segment, and requeues the failed hints of the current segment. If more
-    /// than `REQUEUED_HINTS_MAX` hints have failed, stays on the current segment. Returns the
+    /// Moves the failed hints of a node's current segment to the end of the queue, and loads the
+    /// next segment. Does neither if more than `REQUEUED_HINTS_MAX` hints have failed. Returns the
     /// number of hints to deliver, or `None` if the queue is empty. Blocks.
     pub fn load_next_segment(&self, node: NodeId) -> Option<usize> {
         let files = self.files.lock();

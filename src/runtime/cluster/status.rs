@@ -141,8 +141,9 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the unreachable peers if the live nodes form a quorum, but those that this node can
-    /// reach do not. Clients should then use another node. In all other cases the set is empty.
+    /// Returns the peers that this node cannot reach, but only if it needs them for a quorum. That
+    /// is the case if the live nodes form a quorum, and the reachable nodes do not. Clients should
+    /// then use another node.
     pub fn needed_unreachable_nodes(&self) -> BTreeSet<NodeId> {
         let unreachable_nodes = self.unreachable_nodes();
         let state = self.control.state();
@@ -164,8 +165,8 @@ impl Cluster {
         }
     }
 
-    /// Whether, at any time since its start, this node has known a majority of the data-owning
-    /// nodes to be up. Until then this node knows too few nodes to route requests.
+    /// Whether this node has ever seen a majority of the data-owning nodes up since it started.
+    /// Until it has, it knows too few nodes to route requests.
     #[must_use]
     pub fn has_seen_majority(&self) -> bool {
         if self.has_seen_majority.load(Ordering::Acquire) {

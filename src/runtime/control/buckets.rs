@@ -77,8 +77,8 @@ impl Control {
             return self.try_put_bucket(caller, name, options).await;
         }
 
-        // Unset options must keep the values of the latest definition. `edit` ensures that by
-        // retrying after a concurrent change.
+        // Unset options are copied from the current definition, which may change concurrently.
+        // `edit` retries in that case, so that the concurrent change is not overwritten.
         let options = &options;
         let try_put = |conditional_caller| async move {
             self.try_put_bucket(&conditional_caller, name, options.clone())

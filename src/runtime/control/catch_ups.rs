@@ -1,8 +1,9 @@
-//! Coalesces catch-up queries, with which this node fetches the latest metadata from the Raft
-//! leader. Only one query runs at a time. Callers that arrive during a query share the next query,
-//! because the running query may predate the change that they need. So every caller gets a fresh
-//! result, but the leader is not flooded. For example, each request for an unknown bucket needs a
-//! catch-up, yet a flood of such requests causes few queries.
+//! Coalesces catch-up queries, so that they cannot flood the Raft leader. A catch-up query fetches
+//! the latest metadata from the leader. For example, each client request for an unknown bucket
+//! needs one.
+//!
+//! Only one query runs at a time. Callers that arrive during a query wait, and share the next
+//! query. They cannot use the running query, because it may predate the change that they need.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

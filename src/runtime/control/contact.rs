@@ -1,7 +1,8 @@
-//! Operator and admin actions require recent contact with the Raft group that replicates users and
-//! tokens. Otherwise a revoked token would keep working on a node that is cut off from the cluster.
-//! The machine's owner, who uses the local control socket, is exempt. Other requests need no
-//! contact, and are refused only if the node is no longer a member.
+//! Checks that this node has had recent contact with the Raft group, which replicates users and
+//! tokens. Operator and admin actions require such contact. Without the check, a revoked token
+//! would keep working on a node that is cut off from the cluster. The machine's owner, who uses the
+//! local control socket, is exempt. Other requests need no contact, and are refused only if the
+//! node is no longer a member.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,7 +24,7 @@ const CONTACT_AGE_MAX: Duration = Duration::from_secs(2);
 /// arrive within two seconds.
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Whether the caller is admitted without contact. The machine's owner always is.
+/// Whether the request is admitted without recent contact with the Raft group.
 fn is_exempt_from_contact(caller: &Caller, need: Need) -> bool {
     caller.via == Via::Local
         || match need {
@@ -76,9 +77,11 @@ impl Control {
         }
     }
 
-    /// Waits briefly for contact if the action needs it, because an election may be in progress.
-    /// The wait is extended while large Raft log entries are arriving. Fails with
-    /// [`NodeError::NoContact`], or with [`NodeError::NotAMember`] if contact will never return.
+    /// Checks for recent contact, if the action needs it. Waits briefly for contact, because an
+    /// election may be in progress. The wait is extended while large Raft log entries are arriving.
+    /// Fails with [`NodeError::NoContact`] after the wait. Fails at once with
+    /// [`NodeError::NotAMember`] if the caller has a token or session, and this node has left the
+    /// cluster.
     pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;

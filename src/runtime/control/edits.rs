@@ -26,8 +26,8 @@ pub struct ManualEdit {
 }
 
 impl Control {
-    /// Adds an audit entry for a completed edit. The audit log needs a Raft majority. Without a
-    /// majority, this method only logs a warning, so that data stays editable.
+    /// Adds an audit entry for a completed edit. That fails without a Raft majority. A failure is
+    /// only logged as a warning, so that data stays editable during such an outage.
     pub async fn audit_manual_edit(
         &self,
         caller: &Caller,

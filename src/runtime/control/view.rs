@@ -41,8 +41,8 @@ pub struct View {
     /// The members that own a partition.
     pub(crate) owners: BTreeSet<NodeId>,
     buckets: BTreeMap<BucketId, BucketInfo>,
-    /// The hash of each bucket's name. Buckets that predate name-based idempotency scopes are
-    /// omitted; see [`Self::idempotency_scope`].
+    /// The hash of each bucket's name, for [`Self::idempotency_scope`]. Older buckets have no
+    /// entry, because that method identifies them by id.
     name_hashes: HashMap<BucketId, u64>,
     /// Buckets that are replicated with a second site (another cluster).
     linked_buckets: BTreeSet<BucketId>,
@@ -60,9 +60,10 @@ impl View {
     /// Builds the successor of this view. `required_index` stays the same if the change does not
     /// affect data requests.
     ///
-    /// This avoids needless waits. A Raft leader can die after it has notified only one node of a
-    /// change, and the other nodes then lack the change until the next election. If
-    /// `required_index` advanced, they could not serve that node's requests until then.
+    /// That saves peers from waiting for an irrelevant change. For example, a Raft leader may die
+    /// after it has told only this node that a change is committed. The peers then cannot apply the
+    /// change until the next election. If `required_index` advanced, they could not serve this
+    /// node's requests in the meantime.
     pub fn successor(&self, index: u64, state: Arc<State>) -> Self {
         // Make the comparison below ignore the parts that do not affect data requests, by copying
         // them from the new state.
@@ -174,10 +175,12 @@ impl View {
         }
     }
 
-    /// Returns the namespace of an `Idempotency-Key`: the bucket and the key that is written. The
-    /// bucket is identified by its name, so that a second site recognises a retry. A bucket that
-    /// predates this scheme is still identified by its id. If its namespace changed, a retried
-    /// write would not be recognised and would apply twice.
+    /// Returns the namespace of an `Idempotency-Key`. It consists of the bucket and the key that is
+    /// written.
+    ///
+    /// The bucket is identified by the hash of its name, so that a second site (another cluster)
+    /// recognises a retry. Buckets that were created before this scheme are still identified by id.
+    /// Changing their namespace would make a retried write look new, so it would apply twice.
     pub fn idempotency_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name_hash) => [&name_hash.to_le_bytes(), key.user_key()].concat(),

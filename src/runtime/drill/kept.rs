@@ -1,6 +1,6 @@
-//! Fault injection that makes a supervised background task panic while the fault-injection file
-//! contains `panic-kept`. The panics test the restart of the task. After too many panics the
-//! process exits, which tests the restart of the process by its supervisor.
+//! Fault injection that tests restarts. While the fault-injection file contains `panic-kept`, a
+//! supervised background task panics each time it is restarted. After too many panics the process
+//! exits, and its supervisor must restart it.
 
 use std::path::PathBuf;
 

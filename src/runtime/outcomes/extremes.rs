@@ -94,8 +94,8 @@ impl RequestExtremes {
             && duration.as_micros() > u128::from(self.threshold_us.load(Ordering::Relaxed))
     }
 
-    /// Records a slow request. `build_request` is called only if the request may enter the list,
-    /// because under overload every request is slow.
+    /// Records a slow request. `build_request` is called only if the request may enter the list.
+    /// That keeps this method cheap under overload, when every request is slow.
     pub fn record_slow_request(
         &self,
         time_us: u64,

@@ -12,8 +12,8 @@ use ringfort_proto::hub::address::HubAddress;
 use ringfort_proto::hub::window::Window;
 
 const DEFAULT_CHECK_IN_INTERVAL: Duration = Duration::from_secs(15 * 60);
-/// The default interval if `hub_url` names no server. At this interval, the node then mails the
-/// status report and fetches the list of releases.
+/// Replaces `DEFAULT_CHECK_IN_INTERVAL` if `hub_url` names no server. A check-in then consists of
+/// mailing the status report and fetching the list of releases.
 const DEFAULT_INTERVAL_WITHOUT_HUB: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Clone, Default)]

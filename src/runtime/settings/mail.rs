@@ -29,8 +29,9 @@ pub struct MailOptions {
     /// The trusted certificate authorities, as PEM text or a file name. `None` uses the system's
     /// trust store.
     pub authorities: Option<String>,
-    /// Whether this machine ignores the cluster's `mail_ca`. With that setting, an admin could
-    /// impersonate the relay and steal the password in this machine's `mail_password_file`.
+    /// Whether this machine ignores the cluster's `mail_ca`. If the machine used that setting, an
+    /// admin could impersonate the relay and steal the password in this machine's
+    /// `mail_password_file`.
     ignores_cluster_ca: bool,
     /// Whether to send a mail each Monday even if nothing is wrong. A missing weekly mail then
     /// shows that sending is broken.
@@ -143,9 +144,9 @@ impl MailOptions {
         cluster_password: Option<&Secret>,
         node_name: &str,
     ) -> Option<Self> {
-        // The machine's `mail_password_file` is used only if the relay is configured on the machine
-        // too. Otherwise an admin could steal the password by setting another relay for the
-        // cluster.
+        // Use the machine's `mail_password_file` only if the relay is also set in the machine's own
+        // configuration. If the relay comes from the cluster's settings, an admin could steal the
+        // password by changing the relay.
         let password_file = if config.is_set_by_cluster(MAIL_SERVER) {
             None
         } else {

@@ -1,7 +1,7 @@
-//! Keeps admins from stealing the secrets in the cluster's settings. An admin could otherwise point
-//! a server, proxy or certificate authority (CA) setting at their own server, and receive the
-//! secret there. So a secret is used only with the server, proxy and CA that were configured when
-//! it was set.
+//! Keeps admins from stealing the secrets in the cluster's settings. The attack is to change a
+//! server, proxy or certificate authority (CA) setting, so that the secret is sent to the admin's
+//! own server. To prevent that, a secret is used only with the server, proxy and CA that were
+//! configured when the secret was set.
 //!
 //! A machine's owner (a person with local access to it) is mostly exempt, because the owner can
 //! read the machine's disk anyway.
@@ -20,7 +20,8 @@ pub(super) const CONNECTION_SETTINGS: [&str; 2] = ["update_proxy", "update_ca"];
 /// Whether `url` holds a password or signature that could be intercepted by changing
 /// `connection_setting`, which is one of [`CONNECTION_SETTINGS`].
 pub(super) fn could_reveal_secret(connection_setting: &str, url: &str) -> bool {
-    // A proxy can intercept only plain HTTP. Intercepting HTTPS requires a trusted CA.
+    // For an HTTP URL, the dangerous setting is the proxy, which can read plain requests. For an
+    // HTTPS URL it is the CA, because interception requires a trusted certificate.
     redact::without_credentials(url) != url
         && (connection_setting == "update_ca") == url.starts_with("https://")
 }
@@ -80,9 +81,9 @@ pub fn passwords_to_drop(
     dropped_settings
 }
 
-/// Whether the mail password must be removed along with `changes`. For an admin, even the first
-/// value of the cluster's mail server setting counts as a change of server. The reason is that the
-/// stored password may belong to a server that is set only in a machine's configuration file.
+/// Whether the mail password must be removed along with `changes`. It must if an admin gives the
+/// mail server or its CA a new value, even if that setting was unset before. The stored password
+/// may already be in use, for a server that is set only in a machine's configuration file.
 fn drops_mail_password(
     settings: &Settings,
     changes: &SettingChanges,

@@ -167,8 +167,8 @@ impl Configuration {
     }
 
     /// Changes several settings atomically. An empty value removes a setting. Nothing changes if
-    /// any key or value is invalid. Some keys may be changed only by the machine's owner (a person
-    /// with local access). For anyone else, such a key makes the call fail.
+    /// any key or value is invalid. The call also fails if a key is in the group `GUARDS`, unless
+    /// the caller is the machine's owner (a person with local access).
     pub async fn set(
         &self,
         caller: &Caller,

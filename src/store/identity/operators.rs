@@ -1,8 +1,8 @@
 //! The file `identity/operators` holds the names, scopes and password hashes of operators. It lets
 //! them sign in to the rescue console, which runs when the node cannot start. The file is only an
-//! emergency copy of the cluster's replicated user list. The running node rewrites it on every
-//! change, so it misses changes made while the node was down. It holds no sessions, API tokens or
-//! device credentials.
+//! emergency copy of the cluster's replicated user list. The node rewrites the file whenever that
+//! list changes, but only while the node runs. So the file lacks any changes made since the node
+//! stopped. It holds no sessions, API tokens or device credentials.
 
 use std::collections::BTreeMap;
 use std::path::Path;

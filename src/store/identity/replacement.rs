@@ -76,8 +76,9 @@ fn remove_durably(dir: &Path, file_name: &str) -> Result<(), IdentityError> {
     })
 }
 
-/// Returns the certificate that this node trusts besides `ca.pem` during a replacement. Before the
-/// switch it is the new authority's, and afterwards the old authority's.
+/// Returns the second authority certificate that this node trusts during a replacement, besides
+/// `ca.pem`. That is the new authority's certificate before the switch, and the old authority's
+/// after it.
 pub fn other_trusted_authority(dir: &Path) -> Result<Option<String>, IdentityError> {
     let old_authority = read_if_exists(dir, OLD_AUTHORITY_FILE)?;
     let new_authority = read_if_exists(dir, NEW_AUTHORITY_FILE)?
@@ -87,7 +88,7 @@ pub fn other_trusted_authority(dir: &Path) -> Result<Option<String>, IdentityErr
 
 /// Whether `authority_hash` identifies the cluster's current authority or a former one. Former
 /// authorities count because a container restarts with its original join token. That token holds
-/// the hash of the authority that was current at the time.
+/// the hash of the authority that was current when the token was created.
 pub fn is_current_or_former(dir: &Path, authority_hash: [u8; 32]) -> Result<bool, IdentityError> {
     let is_former = read_if_exists(dir, FORMER_HASHES_FILE)?
         .is_some_and(|former_hashes| former_hashes.contains(&codec::hex(&authority_hash)));

@@ -47,13 +47,13 @@ struct ChunkWriter {
     appender: Appender,
     /// The buckets whose large objects are stored in chunk files, each with its garbage.
     garbage_by_bucket: BTreeMap<BucketId, BucketGarbage>,
-    /// The bytes in chunk files that the last batch of changes made obsolete. The caller reports
-    /// all obsolete bytes of the batch to [`Index::add_garbage`]. That method subtracts this
-    /// amount, so that only garbage in the tree is counted there.
+    /// The bytes in chunk files that the last batch of changes made obsolete. The amount that the
+    /// caller then passes to [`Index::add_garbage`] includes these bytes. They are not garbage in
+    /// the tree, so `add_garbage` subtracts them.
     replaced_chunk_bytes: u64,
-    /// Files that garbage collection has emptied. Tables on disk may still point into them. Sealing
-    /// the memtable moves these files to `sealed_obsolete_files`, and they are deleted once that
-    /// memtable is flushed.
+    /// Files whose live objects garbage collection has copied elsewhere. The files cannot be
+    /// deleted yet, because the new pointers may be only in the memtable. Sealing the memtable
+    /// moves the files to `sealed_obsolete_files`. They are deleted once that memtable is flushed.
     obsolete_files: Vec<FileId>,
     sealed_obsolete_files: Vec<FileId>,
     /// The error of a failed fsync. An fsync is never retried, so all later writes fail with this
@@ -65,8 +65,9 @@ struct ChunkWriter {
 #[derive(Default)]
 struct BucketGarbage {
     garbage_bytes: u64,
-    /// Whether `garbage_bytes` is based on a scan of the bucket. If false, the bucket needs a
-    /// collection. It is false after startup, and while large objects may be in the tree.
+    /// Whether `garbage_bytes` is reliable. If false, the bucket needs a garbage collection, which
+    /// scans it. The flag is false after startup, after a failed read of a replaced entry, and
+    /// while large objects may be in the tree.
     is_measured: bool,
 }
 

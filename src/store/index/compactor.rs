@@ -1,8 +1,8 @@
 //! The compactor: the thread that writes the tables of the storage index, an LSM tree. It flushes
 //! memtables, and runs *merges*. A merge is an ordinary compaction, or one step of a *reclaim
-//! pass*. Such a pass frees the space of *garbage* (removed and replaced values). The LSM library
-//! fjall has its own worker thread for this. It is not used, because it ignores free disk space and
-//! exits as soon as the disk is full.
+//! pass*. Such a pass frees the space of *garbage* (removed and replaced values). The compactor
+//! replaces the worker thread of the LSM library fjall, which ignores free disk space and exits as
+//! soon as the disk is full.
 //!
 //! If a merge reads a damaged table, merges are suspended until that table is replaced. Flushes
 //! continue.
@@ -176,7 +176,8 @@ fn has_tombstones(tables: &[Table]) -> bool {
 }
 
 /// Whether a merge failed because its input is damaged. `EIO` counts as damage, although it may
-/// come from writing the output. In that case the next flush fails too, and ends the thread.
+/// come from writing the output. Such a write error is not hidden for long: the next flush fails
+/// too, and that ends the thread.
 fn is_damage(error: &lsm_tree::Error) -> bool {
     if let lsm_tree::Error::Io(error) = error {
         files::is_damage(error)
@@ -253,7 +254,8 @@ impl Worker {
         {
             self.run_reclaim_step()?;
 
-            // A helper thread flushes memtables during a long step, and may have filled level 0.
+            // During a long reclaim step, a helper thread flushes the memtables. Those flushes may
+            // have filled level 0, which then needs a compaction.
             if self.levels.is_level_0_full() {
                 self.next_compaction_at.get_or_insert_with(time::mono);
             }
@@ -374,8 +376,8 @@ impl Worker {
                     index_bytes = total_file_bytes(&self.levels.tables()),
                     "the index reclaimed disk space"
                 );
-                // Run another pass, because the remaining tables may now be small enough to be
-                // rewritten in a single merge.
+                // The index has shrunk, and may now be small enough for a pass to rewrite all its
+                // tables in a single merge. So run another pass.
                 if total_file_bytes(&self.levels.tables())
                     < pass.index_bytes_at_start().min(MERGE_BYTES_MAX)
                 {

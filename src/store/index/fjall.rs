@@ -2,12 +2,14 @@
 //! *engine*). Ringfort's own thread (module `compactor`) runs the flushes and *merges*
 //! (compactions). Reads and inserts use the module `view`, which avoids the engine's lock.
 //!
-//! Every open discards fjall's own journal. That journal is not needed, because each of its records
-//! is already in a table or will be replayed from Ringfort's journal. It is also unsafe: in a test,
+//! Every open discards fjall's own journal. It is not needed, because every change is already in a
+//! table or will be replayed from Ringfort's journal. fjall's journal is also unsafe: in a test,
 //! one flipped bit in it silently lost records. Only the tables are trusted, because their
-//! checksums detect every flipped bit. Without its journal, fjall restarts its sequence numbers at
-//! zero. So this module numbers the changes itself, starting above the highest number in the tables
-//! (ADR 5). This design relies on undocumented parts of fjall, so fjall's version is pinned.
+//! checksums detect every flipped bit.
+//!
+//! Without its journal, fjall restarts its sequence numbers at zero. So this module numbers the
+//! changes itself, starting above the highest number in the tables (ADR 5). This design relies on
+//! undocumented parts of fjall, so fjall's version is pinned.
 //!
 //! A keyspace (one tree of a fjall database) lists its tables in a manifest. This module verifies
 //! the manifests before fjall opens them. fjall would replace a missing manifest or keyspace with
@@ -236,8 +238,8 @@ impl FjallIndex {
         };
         let _merge_lock = self.compactor.suspend_merges(cause);
 
-        // Skip tables that no longer exist. If a damaged table's data blocks were intact, a merge
-        // may already have replaced that table.
+        // Skip damaged tables that are no longer in the manifest. A merge can read, and so replace,
+        // a damaged table whose data blocks are intact.
         let tree = self.views.current().tree.clone();
         let manifest = Manifest::of(&tree);
         let damaged_ids = manifest
@@ -293,8 +295,9 @@ impl FjallIndex {
             &self.compaction_guard,
         )?);
 
-        // The new tree must not reuse table ids. A scan may still hold an obsolete table of the old
-        // tree. Dropping that table deletes the file that is named after its id.
+        // Advance the new tree's table ids past the old tree's. A scan may still hold an obsolete
+        // table of the old tree. Dropping that table deletes the file named after its id, which
+        // would destroy a new table with the same id.
         while new_keyspace.tree.next_table_id() < old_view.tree.next_table_id() {
             new_keyspace.tree.get_next_table_id();
         }
@@ -319,9 +322,8 @@ impl FjallIndex {
         self.is_memtable_full(memtable_bytes)
     }
 
-    /// Whether a memtable of this size should be sealed. A finishing merge holds the tree's lock,
-    /// and sealing would have to wait for that lock. So the limit is doubled while a merge
-    /// finishes.
+    /// Whether a memtable of this size should be sealed. The size limit is doubled while a merge
+    /// finishes. The merge then holds the tree's lock, so sealing would block the writer.
     fn is_memtable_full(&self, memtable_bytes: u64) -> bool {
         let limit_bytes = cache_size::scaled_for_tests(INDEX_MEMTABLE_BYTES);
         if self
@@ -366,9 +368,9 @@ impl FjallIndex {
     }
 
     /// Waits until no sealed memtable is left. The sealed changes are then durable, because the
-    /// tree drops a memtable only after its tables are in the synced manifest. Waiting for the
-    /// newest sequence number to appear in a table could hang: if that change is a tombstone, a
-    /// merge may drop it.
+    /// tree drops a memtable only after its tables are in the synced manifest. Waiting instead for
+    /// the newest change to appear in a table could hang: that change may be a tombstone, which a
+    /// merge can drop between two polls.
     fn poll_for_flush(&self, interval: Duration, deadline: Instant) -> Result<(), IndexError> {
         while self.views.current().sealed_memtable_count() > 0 {
             self.compactor.check_failure()?;

@@ -116,8 +116,8 @@ struct GuardFilter {
 }
 
 impl GuardFilter {
-    /// Syncs the merge's last table. Concurrent flushes may have added newer tables, so this syncs
-    /// several of the newest table files.
+    /// Syncs the last table that the merge wrote. That need not be the newest table file, because
+    /// concurrent flushes add tables too. So this syncs the `SYNCED_FILES_MAX` newest files.
     fn sync_output(&self) -> io::Result<()> {
         let keyspace_dir = self.dir.join(KEYSPACE_DIR);
         let newest_ids = manifest::table_file_ids(&keyspace_dir)?

@@ -26,9 +26,9 @@ const LAST_LEVEL: u8 = 6;
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's default for the number of tables at which level 0 is compacted.
 const LEVEL_0_TABLES_MAX: usize = 4;
-/// Suppose that merging level 0 into the next level would read N bytes. While level 0 is smaller
-/// than both `N / LEVEL_0_SHARE_DIVISOR` and [`LEVEL_0_SELF_MERGE_BYTES_MAX`], its tables are
-/// merged only with each other instead.
+/// While level 0 is small, its tables are merged with each other, and not into the next level.
+/// Level 0 counts as small if its size is below both [`LEVEL_0_SELF_MERGE_BYTES_MAX`] and
+/// `N / LEVEL_0_SHARE_DIVISOR`. N is the input size of a merge into the next level.
 const LEVEL_0_SHARE_DIVISOR: u64 = 8;
 const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
 /// The maximum input size of a merge that Ringfort plans. It does not limit the merges that the
@@ -36,8 +36,9 @@ const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// The longest time that a flush waits for a merge.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(500);
-/// This garbage collection threshold lets the engine drop every old version of a key. That is safe:
-/// a read needs only the newest version, and a scan holds its own references to the tables.
+/// The sequence number below which the engine may drop replaced versions of a key. The maximum lets
+/// it drop them all. That is safe: a read needs only the newest version, and a scan holds its own
+/// references to the tables.
 const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -193,9 +194,9 @@ impl Levels {
 
         let next_used_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
         let merged_bytes = live_bytes + total_file_bytes(&self.level_tables(next_used_level));
-        // If the next used level is 1 or 2, merge into it whatever the size. With 1, there is no
-        // empty level to fall back to. With 2, the `else` branch would fill level 1, which may be
-        // the last empty level. `rewrite_table` needs an empty level.
+        // The `else` branch avoids a large merge by using the empty level above `next_used_level`.
+        // That is not an option for levels 1 and 2. Level 1 has no empty level above it. Above
+        // level 2 is level 1, which may be the last empty level, and `rewrite_table` needs one.
         if next_used_level <= 2
             || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
         {
@@ -213,10 +214,10 @@ impl Levels {
     /// empty.
     ///
     /// The engine has no call for this, and its strategy trait cannot be implemented outside its
-    /// crate. As a workaround, this function empties the level above the table, and places a
-    /// *marker table* there. The marker holds a single entry, for one of the table's keys. The
-    /// leveled strategy then merges the marker with the table, and the [`CompactionGuard`] drops
-    /// the replaced values during that merge.
+    /// crate. So this function makes the leveled strategy choose the table. It empties the level
+    /// above the table, and places a *marker table* there. The marker holds a single entry for one
+    /// of the table's keys, so it overlaps no other table on that table's level. The strategy then
+    /// merges the two, and the [`CompactionGuard`] drops the replaced values during that merge.
     pub(super) fn rewrite_table(&self, id: TableId, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.merge_leftover_marker()? == CompactionOutcome::NoDiskSpace {
             return Ok(CompactionOutcome::NoDiskSpace);
@@ -226,8 +227,8 @@ impl Levels {
             return Ok(CompactionOutcome::NothingToDo);
         };
 
-        // Moving a level treats all its tables as one sorted run. That is correct only if the level
-        // already has a single run.
+        // The rewrite moves whole levels, and a move treats all tables of a level as one sorted
+        // run. That is correct only if the level already has a single run.
         let has_single_runs = self
             .tree
             .current_version()
@@ -364,9 +365,10 @@ impl Levels {
         result
     }
 
-    /// Runs a merge or a scan while a second thread flushes. A merge of deep levels can take a
-    /// minute. A checkpoint needs a flush, and would stall the index if it had to wait that long.
-    /// The merge must not write to level 0, where its output would hide the newly flushed tables.
+    /// Runs `merge` (a merge or a table scan) while a second thread flushes memtables. A merge of
+    /// deep levels can take a minute. A journal checkpoint waits for a flush, so delaying flushes
+    /// that long would stall the index. `merge` must not write to level 0: its output would count
+    /// as newer than the tables flushed meanwhile, and would hide their values.
     pub(super) fn with_background_flushes<T>(
         &self,
         merge: impl FnOnce() -> Result<T>,
@@ -417,8 +419,8 @@ impl Levels {
 
         let version = self.tree.current_version();
         let dir = &self.tree.tree_config().path;
-        // The manifest on disk may name the new tables already. In that case, leave the cleanup to
-        // the next open.
+        // If the manifest on disk is not the tree's current version, it may already list the new
+        // tables. They must not be deleted then, so leave the cleanup to the next open.
         if !fs::read(dir.join(CURRENT_FILE))?.starts_with(&version.id().to_le_bytes()) {
             return Err(error);
         }
@@ -438,8 +440,9 @@ impl Levels {
     }
 }
 
-/// Returns a leveled strategy that considers exactly one level to be over capacity, and so merges
-/// it. That level has `levels_above_count` used levels above it.
+/// Returns a leveled strategy that merges one chosen level into the next, because it considers only
+/// that level to be over capacity. `levels_above_count` is the number of used levels above the
+/// chosen level.
 fn strategy_to_merge_level(levels_above_count: usize) -> Leveled {
     // Each ratio is a level's capacity relative to the level above. The tiny ratio puts the chosen
     // level over capacity, and the huge one restores the capacity of the levels below it. The

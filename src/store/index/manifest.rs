@@ -1,17 +1,17 @@
-//! Reads and writes the manifest, which is the list of tables of the library lsm-tree. The library
+//! Reads and writes lsm-tree's manifest: the list of an LSM tree's tables (SSTables). The library
 //! opens a tree only if every listed table opens, and has no call to replace one table. So
 //! replacing a damaged table requires editing the manifest directly.
 //!
 //! ```text
-//! current  = manifest number n: u64 · XXH3-128 of the file v<n> · 0          all little-endian
+//! current  = manifest number n: u64 · XXH3-128 of the file v<n> · checksum type u8
 //! v<n>     = an archive of the crate `sfa`, whose section `tables` is:
 //! tables   = level count u8 · the levels
 //! level    = run count u8 · the runs
 //! run      = table count u32 · the tables
-//! table    = id u64 · 0 · XXH3-128 of its file · global seqno u64
+//! table    = id u64 · checksum type u8 · XXH3-128 of its file · global seqno u64
 //! ```
-//! `current` and `v<n>` are files, and `·` separates fields. lsm-tree writes the checksum in
-//! `current`, but never checks it.
+//! `current` and `v<n>` are files, and `·` separates fields. All integers are little-endian. The
+//! checksum type is always 0. lsm-tree writes the checksum in `current`, but never checks it.
 
 use std::collections::BTreeSet;
 use std::io::{self, Cursor, Write};

@@ -2,9 +2,10 @@
 //! 0.4.0. Those releases did not split the Bloom filter and the block index of a table into small
 //! blocks ("partitions").
 //!
-//! The data directories of those releases differ in other ways too, but ordinary repairs handle
-//! those differences. A peer certificate without the node's name is reissued. Outdated Merkle trees
-//! are rebuilt. The garbage collector moves file chunks out of the LSM tree.
+//! The data directories of those releases differ in three other ways, which need no migration here
+//! because ordinary repairs handle them. A peer certificate without the node's name is reissued.
+//! Outdated Merkle trees are rebuilt. Chunks of uploaded files are moved out of the LSM tree by the
+//! garbage collector.
 
 use std::fs::File;
 use std::io;

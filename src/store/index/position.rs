@@ -1,8 +1,8 @@
 //! Defines the index entry that records how much of the journal (the write-ahead log) is in the
 //! index's tables. The entry is the last change before each flush, so it becomes durable together
-//! with the changes that it describes. A starting node uses it to detect that the index or the
-//! journal was restored from an older copy. A repair uses it to skip the commit groups (batches of
-//! journal records) that are already in the tables.
+//! with the changes that it describes. A starting node uses the entry to detect that the index or
+//! the journal was restored from an older copy. A repair uses the entry to skip the commit groups
+//! (batches of journal records) that are already in the tables.
 //!
 //! The entry's key is `END_OF_KEYS`, which no scan includes.
 

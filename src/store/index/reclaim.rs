@@ -34,8 +34,9 @@ struct Garbage {
     tombstone_bytes: u64,
 }
 
-/// Whether there is enough new garbage to start a pass. Half the share that [`GARBAGE_DIVISOR`]
-/// sets is enough for the whole index, because single tables may then have reached the full share.
+/// Whether there is enough new garbage to start a pass. The whole index needs only half the
+/// fraction of garbage at which a table is rewritten (see [`GARBAGE_DIVISOR`]). Garbage is spread
+/// unevenly, so some tables may have reached the full fraction by then.
 pub(super) fn is_worth_measuring(garbage_bytes: u64, index_bytes: u64) -> bool {
     garbage_bytes >= GARBAGE_BYTES_MIN.max(index_bytes / GARBAGE_DIVISOR / 2)
 }
@@ -74,8 +75,8 @@ impl ReclaimPass {
         self.index_bytes_at_start
     }
 
-    /// Measures or rewrites one table. Returns the outcome if the pass has ended, and `None` if
-    /// more steps follow.
+    /// Runs one step: measures a table, chooses the tables to rewrite, or rewrites a table. Returns
+    /// the outcome if the pass has ended, and `None` if more steps follow.
     pub(super) fn step(&mut self, levels: &Levels) -> Result<Option<CompactionOutcome>> {
         if let Some(id) = self.unmeasured_table_ids.pop() {
             let measure = || {

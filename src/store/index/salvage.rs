@@ -4,10 +4,11 @@
 //! interrupted and repeated.
 //!
 //! A lost entry may have replaced a value in an older table, and that value must not reappear. So
-//! each key that older tables hold in the lost range is looked up in the damaged table's Bloom
-//! filter. On a match, the new table stores an empty value for the key. An empty value fails its
-//! checksum, and is therefore read as damaged. If the Bloom filter is unreadable, the range is
-//! reported as [possibly outdated](LostRange::may_be_outdated).
+//! the salvage lists the older tables' keys in the lost range, and looks up each in the damaged
+//! table's Bloom filter. On a match, the new table stores an empty value for the key, which hides
+//! the older value. An empty value has no valid checksum, so reads report the key as damaged. If
+//! the damaged table cannot be opened, its Bloom filter is unavailable, and the range is reported
+//! as [possibly outdated](LostRange::may_be_outdated).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -274,9 +275,9 @@ struct DamageContext<'a> {
 }
 
 impl DamageContext<'_> {
-    /// Whether a block's entries appear to belong to this table. After a damaged header,
-    /// `blocks::read_pieces` searches for the next header. It could mistake the bytes of a stored
-    /// value for a block.
+    /// Whether a block's entries appear to belong to this table. The check is needed because
+    /// `blocks::read_pieces` searches for the next block header after a damaged one. That search
+    /// could mistake the bytes of a stored value for a block.
     fn is_plausible(&self, entries: &[InternalValue], next_key_min: &[u8]) -> bool {
         let (Some(first_entry), Some(last_entry)) = (entries.first(), entries.last()) else {
             return false;
@@ -294,9 +295,10 @@ impl DamageContext<'_> {
     }
 
     /// Handles a hole (an unreadable part of the table) that spans `keys`. The entries lost in the
-    /// hole may have replaced values in older tables. For each such key, writes an empty value, so
-    /// that the outdated value does not reappear. Returns the lost range, or `None` if the range is
-    /// empty.
+    /// hole may have replaced values in older tables. For each key that was probably replaced,
+    /// writes an empty value, so that the outdated value does not reappear. If the damaged table
+    /// does not open, those keys are unknown, and the range is marked `may_be_outdated` if older
+    /// tables have entries in it. Returns the lost range, or `None` if the range is empty.
     fn handle_hole(
         &self,
         keys: Range<Vec<u8>>,

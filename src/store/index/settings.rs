@@ -15,8 +15,8 @@ use crate::data_dir::sync_parent;
 /// the kernel's page cache, which takes all free memory.
 const CACHE_DIVISOR: u64 = 512;
 /// On a machine with little memory, the block cache gets a larger share:
-/// `memory size / SMALL_CACHE_DIVISOR`, up to this limit. The Bloom filters must fit in the block
-/// cache there, because compactions evict them from the kernel's small page cache.
+/// `memory size / SMALL_CACHE_DIVISOR`, up to this limit. Such a machine has a small page cache,
+/// from which compactions evict the Bloom filters. So the filters must fit in the block cache.
 const SMALL_CACHE_BYTES_MAX: u64 = 64 << 20;
 const SMALL_CACHE_DIVISOR: u64 = 16;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
@@ -37,9 +37,10 @@ pub(super) fn cache_bytes(memory_bytes: Option<u64>) -> u64 {
 }
 
 /// The options of the index's keyspace (fjall's term for a tree). Bloom filters and block indexes
-/// are partitioned into small blocks. Unpartitioned, each can reach 3 MB, which is too large for a
-/// shard of the block cache. Every lookup would then read it from the file again. Level 0 is
-/// partitioned too, because its tables can move to lower levels unchanged.
+/// are partitioned into small blocks. An unpartitioned filter or index can reach 3 MB, which is too
+/// large for a shard of the block cache. Every lookup would then read it from the file again. The
+/// tables of level 0 are partitioned too, because they can move to deeper levels without being
+/// rewritten.
 pub(super) fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(UNREACHABLE_MEMTABLE_BYTES)

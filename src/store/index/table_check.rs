@@ -1,6 +1,6 @@
 //! Compares the file of an LSM table with its checksum in the manifest (the list of tables). A scan
-//! of the keys would miss damage on disk. It skips the Bloom filters, and may be served from the
-//! block cache or the kernel's page cache without touching the disk.
+//! of the keys could miss damage on disk: a scan does not read the Bloom filters, and may be served
+//! from the block cache or the kernel's page cache.
 
 use std::fs::File;
 use std::io;

@@ -41,8 +41,9 @@ impl View {
     /// Captures the current state of `tree`. `sealed_memtables` lists the newest first. The view
     /// omits the memtables that have already been flushed.
     fn of(tree: &AnyTree, mut sealed_memtables: Vec<Arc<Memtable>>) -> Self {
-        // Count the memtables before listing the tables. The entries of a concurrent flush then
-        // appear in a memtable, a table or both, and are never missed.
+        // Drop the flushed memtables from the list before listing the tables. In the opposite
+        // order, a flush that finishes between the two steps would leave its entries in neither
+        // list.
         sealed_memtables.truncate(tree.sealed_memtable_count());
         let version = tree.current_version();
         let runs = version

@@ -16,8 +16,8 @@ use ringfort_base::time;
 const REPEAT_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const RECENT_MESSAGES_MAX: usize = 1000;
 
-/// The crates whose logs are captured. Other crates are ignored: either their errors are reported
-/// in other ways, or remote clients could trigger their log messages.
+/// The crates whose logs are forwarded. Other crates are ignored for one of two reasons: their
+/// errors are reported in other ways, or remote clients could trigger their log messages.
 const CAPTURED_CRATES: [&str; 2] = ["fjall", "lsm_tree"];
 
 static LOGGER: EngineLogger = EngineLogger::new();

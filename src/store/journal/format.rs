@@ -12,7 +12,8 @@
 //! body     = records, each: len 4 · bytes
 //! ```
 //! A group's *chain hash* is the first 16 bytes of the SHA-256 of the previous group's header. That
-//! header holds its own chain hash and its body's checksum, so the hash covers all earlier groups.
+//! header contains the previous group's chain hash and body checksum, so by induction the hash
+//! covers all earlier groups.
 //!
 //! The tag is a random number that identifies the journal. Bytes that another journal left in
 //! reused disk blocks have a different tag, and are rejected.

@@ -66,8 +66,8 @@ pub struct Log<D: Disk> {
     pub(super) disk: Arc<D>,
     pub(super) sizes: SegmentSizes,
     pub(super) superblock_file: D::File,
-    /// The superblock's file holds two copies, in slots 0 and 1. This slot is written first. The
-    /// other slot is known to be intact, so it survives a failed write.
+    /// The superblock's file holds two copies, in slots 0 and 1. This is the slot to write first.
+    /// The other slot is known to be intact, so an intact copy remains if that write fails.
     pub(super) superblock_slot: u64,
     pub(super) superblock: Superblock,
     pub(super) current_segment: Segment<D::File>,
@@ -98,7 +98,8 @@ pub(super) struct PendingWrites {
     /// After an unclean shutdown, the current segment's bytes up to the end of the last group. They
     /// are written again, because they may be only in the page cache.
     pub(super) bytes_to_rewrite: Vec<u8>,
-    /// The superblock as recovery read it, if its file still needs the first write after opening.
+    /// The superblock as recovery read it. `Some` if the superblock's file has yet to be rewritten
+    /// after opening (see `superblock::write_after_open`).
     pub(super) stored_superblock: Option<superblock::StoredSuperblock>,
 }
 
@@ -374,8 +375,9 @@ impl<D: Disk> Log<D> {
         self.fill_ahead(body_len, end.offset)?;
 
         // Do not write the group's trailing zeros, because the segment already holds zeros there.
-        // If they were written, a write that failed within them would still leave a valid group.
-        // Recovery would then replay a group whose write was reported as failed.
+        // Writing them would be unsafe: if the write failed after the last nonzero byte, the group
+        // on disk would be complete. Recovery would then replay a group that was reported as
+        // failed.
         let len = format::len_without_trailing_zeros(&bytes);
         if let Err(source) = disk::write_all_at(
             &self.current_segment.file,

@@ -122,9 +122,9 @@ pub fn open<D: Disk>(
         Ok(()) => scan.remove_segments_before(superblock.checkpoint.segment_number)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
-            // There is no space to rewrite the segment, so only sync it. That makes durable what a
-            // killed process left in the page cache. It does not cover pages whose earlier sync
-            // failed; only the rewrite does.
+            // There is no space to rewrite the segment, so only sync it. The sync persists any data
+            // that a killed process left in the page cache. Pages whose earlier sync failed are not
+            // written again by a sync, so they stay at risk until the rewrite.
             log.current_segment
                 .file
                 .sync_data()
@@ -393,9 +393,9 @@ impl<D: Disk> SegmentScan<'_, D> {
             .then_some(group)
     }
 
-    /// Whether a segment exists and was in use, as opposed to a preallocated spare. A spare is
-    /// always the last segment, so an empty segment with a successor counts as used. Such a segment
-    /// is empty because an earlier recovery truncated its first group.
+    /// Whether a segment exists and was in use, as opposed to a preallocated spare. A used segment
+    /// can be empty too, if an earlier recovery truncated its first group. A spare is always the
+    /// last segment, so an empty segment with a successor counts as used.
     fn was_in_use(&self, number: u64) -> Result<bool, JournalError> {
         if !self.segment_numbers.contains(&number) {
             return Ok(false);

@@ -96,8 +96,9 @@ fn read_segment(
     let mut previous_end = format::SEGMENT_HEADER_BYTES;
 
     for (offset, header) in recovery::group_headers(tag, bytes, 0) {
-        // A gap between two groups holds a group whose header is damaged. If the gap spans several
-        // groups, all its records are stored under the last group's number.
+        // If bytes lie between the previous group and this header, they belong to a group whose
+        // header is damaged. They may span several groups. All their records are stored under the
+        // number of the group just before this one.
         if let Some(body) = bytes.get(previous_end + format::GROUP_HEADER_BYTES..offset)
             && header.group_number > 1
             && !groups.contains_key(&(header.group_number - 1))

@@ -94,9 +94,9 @@ pub fn write<F: DiskFile>(
 /// Like [`write()`], for a file that was just opened. Its slots may differ, or one may be damaged.
 /// After a failed sync, a slot may also be intact only in the page cache.
 ///
-/// First, the slot that `stored` came from is rewritten unchanged, to make it durable. Then
-/// `superblock` is written to the other slot, and finally to the slot of `stored`. At least one
-/// slot is always intact. The call may be retried after `NoSpace`.
+/// First, `stored.slot` is rewritten with its old content, to make that content durable. Then
+/// `superblock` is written to the other slot, and finally to `stored.slot`. At least one slot is
+/// always intact. The call may be retried after `NoSpace`.
 pub fn write_after_open<F: DiskFile>(
     file: &F,
     stored: &StoredSuperblock,

@@ -289,8 +289,9 @@ impl<D: Disk> Journal<D> {
         &self.shared.needed_segments
     }
 
-    /// Records a checkpoint: everything before `position` is durable elsewhere, such as in the LSM
-    /// tree, and needs no replay. Old segments are removed soon after.
+    /// Asks the writer to record a checkpoint at `position`, and then to remove the older segments.
+    /// Everything before `position` must be durable elsewhere, such as in the LSM tree, because it
+    /// will not be replayed.
     pub fn checkpoint(&self, position: Position) {
         self.shared.lock().pending_checkpoint = Some(position);
         self.shared.writer_wakeup.notify_one();

@@ -26,7 +26,8 @@ pub struct Block {
     pub level_mask: u8,
     pub timestamp_min: u64,
     pub timestamp_max: u64,
-    /// The bitwise OR of [`LineProperties::search_bits`] of all lines.
+    /// The bitwise OR of all lines' [`LineProperties::search_bits`], a caller-defined mask such as
+    /// a Bloom filter. A search skips the block if it lacks any of the requested bits.
     pub search_bits: u128,
 }
 

@@ -188,10 +188,10 @@ impl Reader {
         Ok(page)
     }
 
-    /// Returns the lines with the highest timestamps, wherever they are in the log. If the clock
-    /// was set back, earlier lines can have higher timestamps than the last lines. A caller that
-    /// pages backward by [`Page::reached_timestamp`] asks next for lower timestamps. It would never
-    /// see those earlier lines if this page held only the last lines.
+    /// Returns the lines with the highest timestamps, wherever they are in the log. They need not
+    /// be the log's last lines, because the clock may have been set back. This matters to a caller
+    /// that pages backward by time: its next query covers only timestamps below
+    /// [`Page::reached_timestamp`], so it would never see a higher timestamp that this page missed.
     pub fn read_newest(&self, query: &PageQuery, filter: &dyn LineFilter) -> io::Result<Page> {
         let mut page = self.read_page(ReadFrom::Before(u64::MAX), query, filter)?;
         let mut end_position = page.next_position;
@@ -459,8 +459,8 @@ pub fn indexed_blocks(dir: &Path, segment_start: u64, segment_bytes: u64) -> Vec
 /// The blocks of a segment up to its last complete line. Blocks that are not indexed have only an
 /// offset and a size.
 fn list_blocks(dir: &Path, segment_start: u64, segment_file: &File) -> io::Result<Vec<Block>> {
-    // The writer may be appending: first the lines, then their index entry. Read the segment's size
-    // before its index. Index entries that extend past this size are ignored.
+    // The writer may append lines and index entries concurrently. Read the segment's size once,
+    // before its index, and ignore index entries that extend past that size.
     let segment_size = segment_file.size()?;
     let mut blocks = indexed_blocks(dir, segment_start, segment_size);
 

@@ -1,7 +1,8 @@
-//! Garbage-collects chunk files, which hold large objects (chunks) outside the index's LSM tree.
-//! See [`crate::index::chunks`]. A collection moves live chunks to other files, which changes their
-//! entries in the index. This module keeps the saved Merkle trees and the index's checkpoints
-//! consistent with each move. Calls block unless noted.
+//! Garbage-collects chunk files. These files hold large objects (chunks) outside the index, which
+//! is an LSM tree. See [`crate::index::chunks`].
+//!
+//! A collection moves live chunks to other files, and updates their entries in the index. Other
+//! writes to the index are blocked during each update. Calls block unless noted.
 
 use std::collections::BTreeSet;
 

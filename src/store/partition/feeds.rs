@@ -17,7 +17,8 @@ use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::watch::feed::{Cursor, Feed};
 
-/// The limit on watched buckets, across all nodes of the cluster.
+/// The maximum number of this node's feeds that watchers may poll. A feed that only local consumers
+/// read with `drain` does not count.
 const FEEDS_MAX: usize = 256;
 /// The node id under which [`Feeds::drain`] polls. No node has this id.
 const LOCAL_POLLER: NodeId = NodeId(u64::MAX);
@@ -73,9 +74,9 @@ impl Feeds {
         self.has_feeds.store(!feeds.is_empty(), Ordering::SeqCst);
     }
 
-    /// Returns all changes after the cursor. This is for local consumers: queues and strongly
-    /// consistent buckets. All callers share one poller id, so only one subsystem may drain each
-    /// bucket.
+    /// Returns all changes after the cursor. This is for local consumers: the code that runs queues
+    /// and strongly consistent buckets. All callers poll as `LOCAL_POLLER`, so each bucket may have
+    /// only one local consumer.
     pub fn drain(&self, bucket: BucketId, after: Option<Cursor>) -> Option<PollResult> {
         let mut combined_result = self.poll(bucket, LOCAL_POLLER, after)?;
         let mut may_have_more = !combined_result.keys.is_empty();

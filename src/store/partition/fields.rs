@@ -39,9 +39,11 @@ use crate::index::{END_OF_KEYS, Index, IndexError};
 const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
-/// Until a write is indexed, it stays in the overlay, an in-memory map with a size limit. Normally
-/// a value counts toward that limit with its own size. A value with at least this many list
-/// elements counts with the cost of its index rows, if that is higher.
+/// The number of list elements from which a value is charged for its index rows.
+///
+/// Until a write is indexed, it stays in the overlay, an in-memory map with a size limit. A value
+/// is normally charged against that limit with its own size. A value with this many elements or
+/// more is charged with its size or the cost of its rows, whichever is higher.
 const CHARGED_ELEMENTS_MIN: usize = 64;
 /// The base cost of one row against the overlay's limit. At this cost, a full overlay corresponds
 /// to about two million rows, which take seconds to write.
@@ -218,9 +220,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
     }
 
-    /// Like [`Self::search_field_index`], but also searches partitions with gaps (key ranges that
-    /// the main index has lost). The result may omit lost keys, or include keys that cannot be
-    /// read.
+    /// Like [`Self::search_field_index`], but does not refuse partitions with gaps (key ranges that
+    /// the main index has lost). The result may omit lost keys, or include keys whose objects
+    /// cannot be read.
     pub fn search_despite_gaps(&self, search: &SearchRequest) -> IndexResponse {
         let field_indexes = &self.shared.field_indexes;
         let tree = field_indexes.tree.read();
@@ -235,8 +237,9 @@ impl<D: Disk, I: Index> Store<D, I> {
             Some(_) | None => return IndexResponse::Building(unbuilt_partitions),
         };
 
-        // Detect an index that was removed during the scan. The indexer removes an index from
-        // `build_progress` before it deletes any of its rows.
+        // If the index was removed during the scan, the result may be incomplete. Checking
+        // `build_progress` again detects this, because the indexer removes an index from there
+        // before it deletes any rows.
         let is_still_built = field_indexes
             .built_partitions(&search.index)
             .intersection(built_partitions)

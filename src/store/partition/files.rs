@@ -1,5 +1,5 @@
-//! Lists the files that a store needs in order to reopen. [`crate::roots::Files`] uses the list to
-//! report files that are removed while the node runs.
+//! Lists the files that a store needs in order to reopen. [`crate::roots::WatchedFiles`] uses the
+//! list to report files that are removed while the node runs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

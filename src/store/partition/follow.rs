@@ -1,8 +1,10 @@
-//! The index thread applies durable records from the journal (write-ahead log) to the index (an LSM
-//! tree), in batches. It then removes them from the overlay, the in-memory map of unindexed writes.
-//! It periodically takes a checkpoint: it syncs the index, and reports to the journal where replay
-//! may start. It also maintains the secondary indexes on JSON fields (field indexes). A watchdog
-//! checks the thread's progress.
+//! Runs the index thread, which applies durable records from the journal (write-ahead log) to the
+//! index (an LSM tree) in batches. Applied records are removed from the overlay, the in-memory map
+//! of unindexed writes. The thread also maintains the secondary indexes on JSON fields (field
+//! indexes).
+//!
+//! The thread periodically takes a checkpoint: it syncs the index, and reports to the journal where
+//! replay may start. A watchdog checks the thread's progress.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -38,10 +40,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
 const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// The longest interval between checkpoints once removals have freed
-/// [`WORTHWHILE_CHECKPOINT_BYTES`]. Removals release disk space only after a checkpoint has flushed
-/// them. Without this limit, a slow but steady stream of writes could delay the checkpoint for
-/// days, because the thread would never be idle.
+/// The longest interval between checkpoints while removed objects occupy at least
+/// [`WORTHWHILE_CHECKPOINT_BYTES`]. Only a checkpoint releases their disk space. A slow, steady
+/// stream of writes never lets the thread become idle, and may take days to reach
+/// `CHECKPOINT_BYTES`. Without this limit, the space would stay in use for that long.
 const REMOVAL_FLUSH_DELAY_MAX: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
@@ -262,8 +264,8 @@ enum EvictionReason {
 }
 
 /// Removes versions of `key` from the overlay. `is_evicted` selects them by sequence number. If
-/// they were applied to the index, the newest one moves to the cache. Both steps happen under one
-/// lock, so no reader sees a stale value.
+/// `reason` is `Applied`, the newest removed version is put into the cache. The overlay and the
+/// cache change under one lock, so no reader sees a stale value.
 fn evict_from_overlay<I>(
     shared: &Shared<I>,
     key: &IndexKey,
@@ -322,9 +324,9 @@ pub(super) struct IndexWriter<I> {
     /// Whether changes were applied since memory was last freed.
     pub(super) has_memory_to_free: bool,
     pub(super) last_checkpoint_at: Instant,
-    /// True until the first checkpoint. While it is true, a pause in the writes triggers a
-    /// checkpoint however little was written. The next startup then need not replay the same
-    /// records as this one did.
+    /// True from startup until the first checkpoint. During that time, a pause in the writes
+    /// triggers a checkpoint even below `WORTHWHILE_CHECKPOINT_BYTES`. This checkpoint keeps the
+    /// next startup from replaying the same records again.
     pub(super) needs_first_checkpoint: bool,
 }
 

@@ -2,8 +2,9 @@
 //!
 //! Each partition has a purge floor: a counter that rises whenever tombstones are purged
 //! (permanently removed). The parameter `purge_floor` is the sender's floor at the time when it
-//! read its copy. A copy with a lower floor than ours is refused. Its values may have been deleted
-//! since, and the tombstones that would override them may be gone. See `proto::cluster::purge`.
+//! read its copy. A copy whose floor is below the local floor is refused. Its values may have been
+//! deleted after the sender read them, and their tombstones may already be purged. Merging the copy
+//! would then undo the deletion. See `proto::cluster::purge`.
 
 use crate::disk::Disk;
 use crate::index::Index;
@@ -26,8 +27,9 @@ pub struct MergeOutcome {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Merges an object from another node. Returns `None` if the result is already durable. The
-    /// result may exceed the size limit of a write, because both copies were already acked.
+    /// Merges an object from another node. Returns `None` if the merged object is already stored
+    /// and durable. The merged object may exceed the size limit of a write, because the values of
+    /// both copies were already acknowledged and must be kept.
     pub fn merge(
         &self,
         key: &IndexKey,
@@ -41,8 +43,10 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Replaces the local copy with `object`, or removes it if `object` is `None`. An absent key
-    /// stays absent. Use this if the local copy may hold values that were deleted elsewhere. Once
-    /// their tombstones are purged, a merge would keep those values.
+    /// stays absent.
+    ///
+    /// Use this if the local copy may hold values that were deleted on other nodes. A merge would
+    /// keep those values if their tombstones are already purged.
     pub fn replace(
         &self,
         key: &IndexKey,
@@ -113,9 +117,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         })
     }
 
-    /// While free disk space is below the node's reserve, refuses last-writer-wins objects that are
-    /// at least as large as a chunk of an uploaded file. One upload could exhaust the reserve, and
-    /// then even deletes would fail. Smaller objects may use the reserve.
+    /// Refuses a large last-writer-wins object while free disk space is below the node's reserve.
+    /// Large means at least `CHUNK_BYTES`, the size of a chunk of an uploaded file. Without this
+    /// check, one upload could exhaust the reserve, and then even deletes would fail. All other
+    /// objects may use the reserve.
     pub(super) fn check_space(&self, object: &Object, bucket_kind: Kind) -> Result<(), StoreError> {
         if self.is_short_of_space()
             && bucket_kind == Kind::Lww

@@ -118,9 +118,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.decode(key, encoded)
     }
 
-    /// Runs `read`, and fails if the key lies in a gap that makes the result unreliable. A gap is
-    /// recorded before its keys vanish, and closed after they are restored. Either event can happen
-    /// during the read, so the gaps are checked both before and after it.
+    /// Runs `read`, and fails if a gap (a key range that the index may have lost) makes the result
+    /// unreliable. That is the case if the key is in a gap and is absent or may be outdated.
+    ///
+    /// A gap is recorded before its keys vanish, and closed after they are restored. Either event
+    /// can happen during the read, so the gaps are checked both before and after it.
     fn read_unless_lost<T>(
         &self,
         key: &IndexKey,
@@ -223,8 +225,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-/// The newest version in memory whose sequence number is at most `sequence_max`. `Some(None)` means
-/// that the key was removed.
+/// The newest version in the overlay or the cache whose sequence number is at most `sequence_max`.
+/// Returns `None` if neither has such a version, and `Some(None)` if that version is a removal.
 fn read_from_memory(
     partition: &Partition,
     key: &IndexKey,

@@ -20,8 +20,9 @@ const TOTAL_CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// The capacity of a partition's cache during a purge, which removes tombstones page by page. It is
 /// enough for one page of small objects.
 const ENLARGED_CACHE_BYTES: u64 = 512 * 1024;
-/// A purge enlarges the cache only if it has at least this many objects. An enlarged cache is
-/// emptied later, and for a small purge that would cost more than the enlargement saves.
+/// The smallest number of objects for which a purge enlarges the cache. Shrinking the cache
+/// afterwards empties it. For a smaller purge, losing the cached objects would cost more than the
+/// enlargement saves.
 const ENLARGEMENT_OBJECTS_MIN: usize = 16;
 /// How many partitions may have an enlarged cache at once. Several purges may run concurrently,
 /// because each cluster member can lead one purge at a time.

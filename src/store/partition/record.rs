@@ -71,9 +71,11 @@ pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
 }
 
 /// The two records that begin an incarnation (a new writer id of this node): the incarnation record
-/// and a barrier. The barrier distinguishes this release from those before 0.5.0, which omit it.
-/// Those releases do not update the partitions' saved Merkle trees. So if the barrier is missing,
-/// the replay treats the saved trees as outdated.
+/// and a barrier.
+///
+/// The barrier serves as a marker. Releases before 0.5.0 omit it, and do not update the partitions'
+/// saved Merkle trees. So if the journal replay finds no barrier, it treats the saved trees as
+/// outdated.
 pub fn encode_incarnation_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
     [encode_incarnation(incarnation), encode_barrier()]
 }

@@ -29,8 +29,8 @@ pub(super) struct Replay<'a, D, I> {
     disk: &'a Arc<D>,
     /// Whether gaps (key ranges that the index may have lost) still need verification. Verification
     /// narrows the gaps by comparing the index with its saved summaries (each partition's Merkle
-    /// trees). Verification must wait until the replay reaches the position at which the summaries
-    /// were saved.
+    /// trees). The index and the summaries must include the same groups, so verification waits
+    /// until the replay reaches the position at which the summaries were saved.
     must_verify_gaps: bool,
     /// A description of each repair that the replay has found necessary.
     repairs: Vec<String>,
@@ -122,8 +122,9 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
                 .add_lost_ranges(&[LostRange::everything(true)])?);
         };
 
-        // Updating the summaries needs the old versions that these groups replace. An index with
-        // lost tables may lack those versions, so discard the summaries.
+        // Discard the summaries if they would have to be updated while the index has lost tables.
+        // The update needs the old versions that these groups replace, and those versions may have
+        // been in the lost tables.
         if !self.shared.gaps.unverified_partitions().is_empty()
             && first_group >= self.shared.summaries.next_group()
         {

@@ -33,14 +33,15 @@ pub struct Refill {
     /// per-partition counter that rises with each purge of tombstones. If the local floor is
     /// higher, the copies are rejected: they may hold a deleted value whose tombstone is gone.
     pub purge_floor: u64,
-    /// Whether those replicas together hold every acknowledged write. If so, a local value that may
-    /// be outdated is replaced instead of merged, because a lost write may have deleted it.
+    /// Whether those replicas together hold every acknowledged write. If so, `object` replaces a
+    /// possibly outdated local value, and is not merged with it. The local value may have been
+    /// deleted by a write that this node has lost.
     pub has_all_acked_writes: bool,
 }
 
-/// A sequence of consecutive, intact journal groups (batches of records). It ends with the last
-/// group applied to the index, and may begin before the checkpoint. A key's last record in the tail
-/// is the version that the index should hold.
+/// The run of consecutive, intact journal groups (batches of records) that ends with the last group
+/// applied to the index. The run may include groups from before the journal's checkpoint. No group
+/// in the run is missing, so a key's last record in it is the version that the index should hold.
 pub(crate) struct JournalTail {
     journal: Salvage,
     group_numbers: std::ops::Range<u64>,
@@ -125,8 +126,9 @@ impl<I: Index> Shared<I> {
         }
     }
 
-    /// Rewrites objects that are damaged on disk. It uses an intact copy from the page cache, or
-    /// else from the journal. A key without an intact copy becomes a gap.
+    /// Rewrites objects that are damaged on disk. Each object is read from the index again, because
+    /// the page cache may hold an intact copy. If it does not, the journal's copy is used. A key
+    /// without an intact copy becomes a gap.
     pub(super) fn repair_objects<D: Disk>(
         &self,
         disk: &Arc<D>,
@@ -251,9 +253,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         .map(Some)
     }
 
-    /// Closes the given gaps. Each gap comes with a list of buckets in which it stays open. All
-    /// refills must already be durable, and the node must have [switched](Self::renew_actor) to a
-    /// new actor (writer id).
+    /// Closes the given gaps. Each gap is paired with a list of exempt buckets: the parts of the
+    /// gap in those buckets stay open. All refills must already be durable, and the node must have
+    /// [switched](Self::renew_actor) to a new actor (writer id).
     pub fn close_gaps(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
         let gaps_before = self.shared.gaps.all();
         self.shared.gaps.close(gaps_to_close)?;
@@ -265,9 +267,9 @@ impl<D: Disk, I: Index> Store<D, I> {
 }
 
 impl DiskStore {
-    /// Lists the integrity checks for a partition. There is one check per table that may hold its
-    /// keys, one per bucket with chunks (large objects stored outside the tree), and one per table
-    /// of the secondary indexes.
+    /// Lists the integrity checks for a partition. Each LSM table that may hold the partition's
+    /// keys gets one check. So does each bucket with chunks (large objects stored outside the LSM
+    /// tree), and each table of the secondary indexes.
     pub fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
         let mut checks = self.shared.index.disk_checks(partition);
         checks.extend(

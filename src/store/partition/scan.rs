@@ -59,8 +59,9 @@ impl<D: Disk, I: Index> Store<D, I> {
             ));
         }
 
-        // Copy the list of gaps (lost key ranges) into the snapshot. The snapshot will still lack
-        // those keys after the live index is repaired.
+        // Keep a copy of the gaps (lost key ranges) with the snapshot, because the snapshot will
+        // still lack those keys after the live index is repaired. A gap may open or close while the
+        // snapshot is taken, so read the gaps both before and after.
         let mut gaps = self.shared.gaps.all();
         let snapshot_scan = self.shared.index.snapshot_with(overlay_objects);
         gaps.extend(self.shared.gaps.all());

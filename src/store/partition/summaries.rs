@@ -6,9 +6,9 @@
 //!
 //! The summaries are saved before each memtable is sealed for a flush, together with their position
 //! in the journal (write-ahead log). So the index's tables are never newer than the saved
-//! summaries. After a restart, replaying the journal up to that position restores exactly the index
-//! that the summaries describe. The replay updates the summaries only for journal groups (batches
-//! of records) after that position.
+//! summaries, but they may be older. After a restart, the journal groups (batches of records)
+//! before the saved position are replayed only into the index. The index then matches the
+//! summaries, and all later groups update both.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -384,8 +384,9 @@ impl Summaries {
         self.file.write(&bytes)
     }
 
-    /// Discards the summaries if `result` is an error, because a failure of the due index must not
-    /// stop the main index.
+    /// Handles the `result` of an operation on the due index. After an error, discards the due
+    /// index and the summaries, so that the scrub rebuilds them. The error is not returned, because
+    /// it must not stop the main index.
     fn discard_on_error(
         &self,
         writer: &mut SummaryWriter,
@@ -470,8 +471,8 @@ impl RepairGuard<'_> {
 }
 
 /// The first journal group that the summaries saved in `dir` do not include. Returns `None` if the
-/// summaries are missing or outdated. `last_change` is the sequence number of the index's newest
-/// change. The summaries are current only if they were saved with that same number.
+/// summaries are missing, or were not saved at `last_change`, the sequence number of the index's
+/// newest change.
 pub(crate) fn saved_position_if_current(
     dir: &Path,
     last_change: Option<u64>,
@@ -488,9 +489,9 @@ pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
 }
 
 impl SummaryWriter {
-    /// Whether `group` follows the last group that the summaries include. One group may be missing
-    /// in between. The journal moves its checkpoint past a final empty group, so that group is
-    /// never replayed.
+    /// Whether `group` is the next group for the summaries to apply. `group` may also be one higher
+    /// than expected, because the journal moves its checkpoint past a final empty group, which is
+    /// therefore never replayed.
     fn is_next_group(&self, group: u64) -> bool {
         (self.next_group..=self.next_group + 1).contains(&group)
     }

@@ -3,8 +3,8 @@
 //! The journal consists of numbered groups (batches of records), which are applied to the index
 //! (the LSM tree that stores the objects). The new journal begins at the first group that the index
 //! lacks. Earlier groups are omitted, because the index already has them. Replaying them would also
-//! be unsafe: if the group with a key's newest version is lost, an older version would overwrite
-//! it.
+//! be unsafe. The index may have a key's newest version from a group that is now lost. Replaying an
+//! earlier group would overwrite that version with an older one.
 //!
 //! ```text
 //! journal.rebuild   the unfinished new journal; removed if the repair is repeated
@@ -322,8 +322,9 @@ impl JournalEnd {
 }
 
 /// The first group of the last run of consecutive intact groups. If the index's position is
-/// unknown, only that run is safe to replay. An earlier run could overwrite newer objects that the
-/// index received from a lost group.
+/// unknown, only that run is safe to replay. An earlier run is followed by a lost group, which the
+/// index may have applied. Replaying the earlier run could overwrite that group's objects with
+/// older versions.
 fn start_of_last_run(salvage: &Salvage) -> u64 {
     let mut group_numbers = salvage.groups.keys().rev();
     group_numbers

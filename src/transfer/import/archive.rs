@@ -301,8 +301,8 @@ enum PartError {
 #[derive(Default)]
 struct PartStats {
     tag_count: usize,
-    /// The largest total size of one tag's attributes so far. This is an upper bound for the length
-    /// of a font name or number format.
+    /// The maximum, over the tags read so far, of the total size of a tag's attributes. Font names
+    /// and number formats are attributes, so none of them is longer than this.
     max_attribute_bytes: usize,
     /// The number of sheets, shared strings or styles, depending on the part's role.
     item_count: usize,
@@ -408,8 +408,8 @@ impl PartStats {
     fn count_style(&mut self, tag_name: &str, attribute_bytes: usize) -> Result<(), PartError> {
         match tag_name {
             "xf" => self.item_count += 1,
-            // Ignore the size of these tags. Their attributes are long lists of namespaces, which
-            // calamine does not copy into styles.
+            // Leave these tags out of `max_attribute_bytes`. Their attributes are long lists of
+            // namespaces, which calamine does not copy into styles.
             "styleSheet" | "ext" => {}
             _ => self.max_attribute_bytes = self.max_attribute_bytes.max(attribute_bytes),
         }

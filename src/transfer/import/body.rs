@@ -314,8 +314,8 @@ impl<R: BufRead> TableBody<R> {
         })
     }
 
-    /// Classifies the current row by comparing it with the data rows above it. If the row is data,
-    /// it is included in the comparisons for later rows.
+    /// Classifies the current row by comparing it with the data rows above it. Returns `None` for a
+    /// data row, and adds that row to the statistics that later rows are compared with.
     fn classify_by_rows_above(
         &mut self,
         row: RowInfo,
@@ -355,16 +355,18 @@ impl<R: BufRead> TableBody<R> {
     }
 
     /// Like [`Self::begins_footer`], for a single-column table, in which every row has one value.
-    /// Here, a footer is a run of sentences at the end of the file. The footer must follow an empty
-    /// line, or the values above it must be single words.
+    /// Here, a footer is a run of sentences (values with spaces) at the end of the file. Its first
+    /// row must also stand out in one of three ways. It follows the table's first empty line, it is
+    /// unusual below single-word values, or it is a row count such as `(20 rows affected)`.
     fn begins_single_column_footer(&mut self, row: RowInfo) -> io::Result<bool> {
         let is_sentence = |fields: &Fields| non_empty_values(fields).any(|text| text.contains(' '));
         let pattern = &self.first_column_pattern;
         let word_count = non_empty_values(&self.current_fields)
             .flat_map(str::split_whitespace)
             .count();
-        // A two-word value is unusual only if all earlier values had digits. Among values without
-        // digits, it is often a name such as `New York`.
+        // Below single words, a value of three or more words is unusual. A two-word value is
+        // unusual only if all earlier values had digits. In a column of names, it is often just
+        // another name, such as `New York`.
         let is_unusual = pattern.is_established()
             && !pattern.some_have_spaces
             && (word_count > 2 || !pattern.some_lack_digits);

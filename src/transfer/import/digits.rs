@@ -21,8 +21,8 @@ impl Token {
 }
 
 /// Formats `number` as its cell displays it, but without a unit or currency. Returns `None` unless
-/// `number` is a non-negative integer, and the format's first placeholder is `0`. Also returns
-/// `None` if the format has decimals or grouping.
+/// the cell shows a code. For a code, `number` is a non-negative integer, the format's first
+/// placeholder is `0`, and the format has no decimals or thousands separators.
 pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     if format.len() > FORMAT_BYTES_MAX
         || !format.contains('0')
@@ -121,8 +121,8 @@ fn fill_placeholders(tokens: &[Token], number: &str) -> String {
             reversed_chars.push(*character);
             continue;
         }
-        // Pad with a zero, even for `#`. The leftmost placeholder is always `0`, so every `#` lies
-        // inside the zero-padded number.
+        // Pad with a zero, even for `#`. The leftmost placeholder is always `0` and shows a digit,
+        // so every position to its right must show a digit too.
         reversed_chars.push(digits.next().unwrap_or('0'));
         placeholders_left -= 1;
         if placeholders_left == 0 {

@@ -26,8 +26,8 @@ const SAMPLE_ROWS_MAX: usize = 40;
 const CHANGED_ROWS_MIN: usize = 3;
 /// Larger values are not sampled, because they are unlikely to be table rows.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-/// The maximum number of stored rows that [`find_lost_column`] scans. A column that exists only in
-/// later rows is detected as lost only if `Sample` includes those rows.
+/// The maximum number of stored rows that [`find_lost_column`] scans. That function misses the loss
+/// of a column that exists only in later rows. `Sample::compare` may still detect it.
 const SCANNED_ROWS_MAX: usize = 2000;
 const CHANGES_LISTED_MAX: usize = 5;
 const DISPLAY_NAME_BYTES_MAX: usize = 40;
@@ -123,9 +123,9 @@ pub(super) async fn find_lost_column(
     let mut lost_column = None;
     let mut visited_count = 0;
     let mut compared_count = 0;
-    // The bucket's column list alone cannot prove that the key column has changed. The list may be
-    // outdated, because an admin may have approved an earlier import with a different key column.
-    // So check whether the stored rows are keyed by the file's first column.
+    // `old_key_column` comes from the bucket's column list, which may be outdated: an admin may
+    // have approved an earlier import with a different key column. So also check the stored rows.
+    // If they are keyed by the file's first column, the key column has not changed.
     let mut has_same_key_column = false;
     let mut overwrites_unrelated_row = false;
     let visit = |key: &[u8], object: &Object| {
@@ -212,7 +212,8 @@ fn kind_of(cell: &Value) -> &'static str {
 
 /// Describes how the columns of `new_rows` differ from those of `old_rows`. `imported_columns` are
 /// the columns of earlier imports. The description names a removed field only if it is in
-/// `imported_columns`. Any other field name may be private data that a device wrote.
+/// `imported_columns`. Any other field was written by a client, so even its name may be private
+/// data.
 fn describe_differences(
     old_rows: &[Row],
     new_rows: &[Row],

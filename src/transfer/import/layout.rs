@@ -23,9 +23,9 @@ use subheads::Subheadings;
 const TITLE_LINES_MAX: u32 = 30;
 /// The texts that programs write for a missing value, in lower case.
 const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
-/// Typical names of a column that numbers the rows. If the header starts with one, ascending
-/// numbers in the first column are values of that named column. They are not taken for row labels
-/// (an unnamed first column).
+/// Typical names of a column that numbers the rows. If the header starts with such a name,
+/// ascending numbers in the first column belong to that name. They are then not mistaken for row
+/// labels, which form an extra, unnamed first column.
 const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
@@ -258,8 +258,9 @@ pub fn find(
             .count()
     });
     let margin_width = margin_widths.min().unwrap_or(0);
-    // For compatibility with earlier releases, store a single empty column left of the table under
-    // the name "". This applies only if the user named the key column.
+    // Empty columns left of the table are normally dropped. But earlier releases stored a single
+    // such column under the name "". For compatibility, keep doing so if the user named the key
+    // column, and the file is CSV with a regular layout.
     let keeps_margin =
         margin_width == 1 && options.key.is_some() && options.sheet.is_none() && is_regular;
     layout.left_margin_width = if keeps_margin { 0 } else { margin_width };
@@ -274,9 +275,9 @@ pub fn find(
     Ok(layout)
 }
 
-/// Counts the non-empty columns to the right of the last named column. In a CSV file, such columns
-/// count only if the header has an empty field for each. Without those fields, the extra values may
-/// come from a separator inside an unquoted value.
+/// Counts the non-empty columns to the right of the last named column. In a CSV file, returns 0
+/// unless every row has as many fields as the header, including empty fields. A longer row may just
+/// contain a separator inside an unquoted value.
 fn count_unnamed_columns(sample_rows: &[SampleRow], options: &ParseOptions) -> usize {
     let Some((header, rows)) = sample_rows.split_first() else {
         return 0;
@@ -375,8 +376,8 @@ enum HeaderPosition {
     BelowComments,
 }
 
-/// Locates the header, or returns `None` if that is ambiguous. `hash_lines` are the lines that
-/// begin with `#`, and `first_non_hash_row` is the row below them.
+/// Locates the header, or returns `None` if its position is ambiguous. `hash_lines` are the lines
+/// that begin with `#`. They are followed by `first_non_hash_row`, and then by `rows`.
 fn locate_header(
     hash_lines: &[SampleRow],
     first_non_hash_row: &SampleRow,

@@ -147,9 +147,9 @@ struct Header {
     /// The number of empty columns to the left of the table.
     left_margin_width: usize,
     /// The number of fields in the header row, including empty ones. A row with values in unnamed
-    /// columns must have exactly this many fields, or a stray separator may have shifted its
-    /// values. `None` disables this check. A workbook's sheet does not need it, because cells have
-    /// no separators.
+    /// columns is rejected unless it has exactly this many fields, because a stray separator may
+    /// have shifted its values. `None` disables this check for a workbook's sheet, which has no
+    /// separators.
     field_count: Option<usize>,
     /// Whether the file has a byte order mark, which suggests that it was written for a
     /// spreadsheet. A formula such as `="007"` is then read as the text `007`.
@@ -489,7 +489,7 @@ fn column_names(header: &Fields, layout: &Layout, has_bom: bool) -> Vec<String> 
 }
 
 /// Opens a table that has no header row. `line` is the line number of its first row. `column_list`
-/// holds the column names, separated by commas.
+/// holds the column names that the user gave, separated by commas.
 fn open_table_without_header<R: Read>(
     mut text: TextReader<R>,
     column_list: &str,
@@ -512,7 +512,8 @@ fn open_table_without_header<R: Read>(
             CsvReader::with_header(text, separator, line)?
         }
     };
-    // A row with more values than there are names is rejected, even in a workbook's sheet.
+    // Always set `field_count`, even for a workbook's sheet, so that a row with more values than
+    // `columns` is rejected.
     let header = Header {
         field_count: Some(columns.len()),
         columns,

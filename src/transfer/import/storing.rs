@@ -207,8 +207,8 @@ impl ImportWriter {
         }
     }
 
-    /// Stores a row of a backup. The row may exceed the limits of a write, because merging replicas
-    /// can produce such rows.
+    /// Stores a row of a backup. The row is stored even if it exceeds the limits of a write,
+    /// because a merge of replicas can legitimately produce such a row.
     pub fn restore_entry(
         &mut self,
         line: u64,
@@ -218,8 +218,8 @@ impl ImportWriter {
         self.begin_row()?;
         let key = entry.key.clone();
         match self.normalize(entry) {
-            // Use a normal write only for a single value, because normal writes would collapse two
-            // equal siblings into one.
+            // Use a normal write only if the key has a single value. Writing its siblings one by
+            // one would collapse two equal siblings into one.
             Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
             Ok((entry, _)) => {
                 let total_bytes = entry

@@ -212,8 +212,8 @@ impl<R: BufRead> JsonSplitter<R> {
                 let is_separator = bracket_depth == 0
                     && !is_in_string
                     && (byte.is_ascii_whitespace() || b",]".contains(byte));
-                // Do not consume the byte after an element. It may be the array's closing bracket,
-                // which `advance_to_element` must see.
+                // In a nested array, do not consume the byte after an element. It may be the
+                // array's closing bracket, which `advance_to_element` must see.
                 if is_separator && self.nested_array.is_some() {
                     is_value_complete = true;
                     break;

@@ -26,8 +26,8 @@ const ROW_BYTES_MAX: usize = 16 << 20;
 /// A sheet with more non-empty rows than this is not considered a cover page (a title sheet that
 /// precedes the data).
 const COVER_ROWS_MAX: usize = 30;
-/// The number of cells in a [`SheetPreview`], which is used to distinguish a cover page from a
-/// table.
+/// The maximum number of cells that are read for a [`SheetPreview`]. A preview is used to
+/// distinguish a cover page from a table.
 const PREVIEW_CELLS: usize = 10_000;
 /// Each cell in a [`SheetPreview`] is truncated to this many characters.
 const PREVIEW_CHARS: usize = 256;
@@ -347,8 +347,9 @@ fn write_sheet(
     Ok(widest_row_len > 0)
 }
 
-/// Writes one CSV row. A sheet omits empty cells, so this pads the row to `widest_row_len`. That is
-/// the width of the widest row so far, which is often the header.
+/// Writes one CSV row. A sheet omits empty cells, so the row is padded with empty fields.
+/// `widest_row_len` is the width to pad to: that of the widest row so far, which is often the
+/// header.
 fn write_row(
     fields: &[Cow<'_, str>],
     widest_row_len: usize,

@@ -143,8 +143,8 @@ fn find_candidate_arrays(mut reader: impl BufRead) -> io::Result<Vec<String>> {
 }
 
 /// Finds the rows in a file that is a single object. Returns a `--key` value that selects them,
-/// such as `results[].id`, or `None` if the file has no array of objects. If the file has such
-/// arrays, fails unless exactly one of them has the field `key` in its first row.
+/// such as `results[].id`, or `None` if the file has no array of objects. `key` names the key
+/// field, such as `id`. Fails unless exactly one of the arrays has that field in its first row.
 pub fn find_nested_key<R: BufRead>(
     open_text: impl Fn() -> io::Result<R>,
     key: Option<&str>,

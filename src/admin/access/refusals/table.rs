@@ -196,8 +196,8 @@ impl Refusals {
     pub fn record(&self, mut refusal: Refusal<'_>, credential: &PresentedCredential) {
         let state = self.control.state();
         let (token_state, token_name) = self.identify_token(credential);
-        // Record that the token names an unknown fleet. Only the table gets this reason, because it
-        // would tell the client which fleets exist.
+        // If the token names an unknown fleet, record that as the reason. The reason is stored only
+        // in the table. Sending it to the client would reveal which fleets exist.
         if matches!(credential, PresentedCredential::Invalid(_, Some(issuer_fleet)) if !state.sections.fleets.contains_key(&**issuer_fleet))
         {
             refusal.details.reason =

@@ -64,8 +64,8 @@ pub struct SignInThrottler {
 
 impl SignInThrottler {
     /// Creates a throttler. Its records are looked up by an HMAC of the account and address, keyed
-    /// with `secret`. Without `secret`, an attacker cannot choose input that maps to another
-    /// person's throttle record.
+    /// with `secret`. An attacker does not know `secret`, and so cannot craft an account name that
+    /// collides with another person's record.
     pub fn new(secret: &[u8; 32]) -> Self {
         let throttle = Throttle::new(THROTTLE_RECORDS_MAX, time::millis(FAILURE_RECORD_TTL));
         Self {
@@ -124,8 +124,8 @@ impl SignInThrottler {
         }
     }
 
-    /// Clears the failures of the account at this address, and subtracts the attempt from the
-    /// address's failure count.
+    /// Clears the failures of the account at this address. Also reduces the address's failure count
+    /// by one, because `begin_attempt` counted the attempt as a failure.
     pub fn record_success(&mut self, attempt: &Attempt) {
         self.throttle.clear_failures(&attempt.account_key);
         self.throttle.refund_attempt(&attempt.address_key);
@@ -224,7 +224,8 @@ impl Access {
             .begin_attempt(account, client_ip, self.uptime_ms())
     }
 
-    /// Counts a failure and records it in the audit log, at once or within a minute.
+    /// Records a failed sign-in in the audit log, at once or within a minute. Does not affect
+    /// throttling, because `begin_attempt` has already counted the attempt as a failure.
     pub(super) async fn record_failure(&self, account: &str, client_ip: Option<IpAddr>) {
         // A person may have typed a password into the name field, so the name is logged only if
         // such a user exists.

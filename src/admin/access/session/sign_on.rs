@@ -87,9 +87,9 @@ impl SignOnFlow {
         state
     }
 
-    /// Derives the state, the nonce and the PKCE verifier from the flow's secret. The state and the
-    /// nonce appear in URLs. They are hashes, so they do not reveal the secret in the cookie
-    /// (OpenID Connect Core, 15.5.2).
+    /// Derives the state, the nonce and the PKCE verifier by hashing the flow's secret. The state
+    /// and the nonce appear in URLs, and the hashing keeps them from revealing the secret (OpenID
+    /// Connect Core, 15.5.2).
     fn state_nonce_and_verifier(&self) -> [String; 3] {
         ["state", "nonce", "verifier"]
             .map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
@@ -115,8 +115,9 @@ pub enum SignOnTestError {
     /// The provider's token endpoint fails, or rejects Ringfort's OAuth client credentials.
     #[error("{reason}")]
     TokenEndpoint { reason: String },
-    /// The provider rejects Ringfort as an OAuth client, but the settings may still be right. The
-    /// test knew no real redirect URI, and the provider may have rejected the placeholder.
+    /// The provider rejects Ringfort as an OAuth client, but the settings may still be right. No
+    /// sign-in has supplied a real redirect URI yet, so the test sent a placeholder URI. The
+    /// provider may have rejected only that URI.
     #[error(
         "{reason}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
     )]
@@ -292,8 +293,8 @@ impl SignOn {
         settings.sign_on.is_some() && settings.after_promotion.is_none()
     }
 
-    /// Sets or clears the provider's failure, which raises an alarm while it is set. Logs a warning
-    /// when the provider starts to fail.
+    /// Sets or clears `provider_failure`. An alarm is active while that field is set. Logs a
+    /// warning when the provider starts to fail.
     fn set_provider_failure(&self, failure: Option<String>) {
         let failure = if failure.is_some() && self.is_configured() {
             failure

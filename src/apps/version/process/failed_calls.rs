@@ -15,9 +15,9 @@ impl Process {
     /// did not catch the error response.
     pub(super) fn fail_on_error_response(&mut self, call_number: u64, status: u16) {
         // A status other than 500 indicates a dependency failure: an error response that is not the
-        // app's fault. If this call has recorded no such failure, the error reached it through a
-        // promise that it shares with another call. So assign the process's latest dependency
-        // failure to this call.
+        // app's fault. If this call has recorded no such failure, then another call received the
+        // response, and both calls awaited the same promise. So assign the process's latest
+        // dependency failure to this call.
         if status != 500
             && let Some(open_call) = self.open_calls.get_mut(&call_number)
             && open_call.dependency_failure.is_none()
@@ -52,8 +52,9 @@ impl Process {
     /// Records a failure that the engine has reported for a call, and ends the call. With
     /// `Cause::Status500` or `Cause::Unhandled`, the call stays open.
     pub(super) fn fail_call(&mut self, call_number: u64, cause: Cause, thrown_error: ThrownError) {
-        // A job's `AbortSignal.timeout` can fire before its request to an external server fails.
-        // Count that as an outage of the external server.
+        // The job's own timeout (`AbortSignal.timeout`) has fired while the job was waiting for an
+        // external server. Count that as an outage of the server, although the request has not
+        // failed yet.
         if self.role == Role::QueueWorkers
             && thrown_error.class == "TimeoutError"
             && let Some(open_call) = self

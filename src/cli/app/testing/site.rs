@@ -60,9 +60,9 @@ impl TestEnvironment {
                 .await?;
         }
 
-        // Give the app's scheduled tasks the maximum lateness. A test can advance the clock past a
-        // task's scheduled time, which makes the run late. With a lower limit, the real time of day
-        // would decide whether a nightly task runs or is skipped.
+        // Allow the app's scheduled tasks the maximum lateness. A test can advance the clock far
+        // past a task's scheduled time, and a run that is too late is skipped. For a nightly task,
+        // the lateness depends on the real time of day, so a lower limit would make the test flaky.
         let Tasks { tasks } = node.control_client.get("/v1/tasks").await?;
         for TaskView {
             name,

@@ -196,8 +196,8 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
     assert_eq!(group.state(), state_before);
     group.close();
     drop(group);
-    // Store the bytes from the FIFO as the snapshot file. The replay must neither skip nor repeat a
-    // later entry.
+    // Store the bytes from the FIFO as the snapshot file. The replay must then apply each entry
+    // after the snapshot exactly once.
     fs::write(dir.path().join("snapshot"), snapshot_bytes).unwrap();
     let group = runtime.block_on(open_single_node(dir.path()));
     assert_eq!(group.state(), state_before);

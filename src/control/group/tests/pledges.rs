@@ -111,8 +111,8 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
 }
 
 /// A node that has lost its votes needs the lowest safe term: the first term in which it cannot
-/// have voted. Any other voter may have been a candidate in a higher term than the rest, so
-/// responses from a majority are not enough.
+/// have voted. Responses from a majority are not enough. The node may have voted for the one voter
+/// that does not respond, in a term that no other voter has seen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lowest_safe_term_needs_a_response_from_every_other_voter() {
     let cluster = Cluster::with_nodes(3).await;

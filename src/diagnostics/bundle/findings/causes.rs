@@ -49,9 +49,9 @@ struct LastingChange {
     import_sources: Vec<Resource>,
 }
 
-/// Merges the lasting changes into `current_findings`. A change that an alarm explains is added to
-/// that alarm's finding. Any other change that is a fault gets its own finding, which lists the
-/// alarms that it caused. Returns the remaining changes, which may be intentional.
+/// Merges the lasting changes into `current_findings`. If an alarm explains a change, the change is
+/// added to that alarm's finding. Any other change gets its own finding if it is a fault (a failure
+/// or slowdown) or has caused alarms. Returns the remaining changes, which may be intentional.
 pub(super) fn correlate(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -104,10 +104,10 @@ pub(super) fn correlate(
     trends
 }
 
-/// Reports external servers that were failing and have recovered. An export that calls such a
-/// server may have stopped failing when the server recovered. The export's alarms are then listed
-/// as consequences of the server's failure. Those alarms usually outlast the failure, and would
-/// otherwise appear without their cause.
+/// Reports external servers that were failing and have recovered. If an export's errors ended
+/// together with the errors of a server that it calls, the export's alarms are listed as
+/// consequences of the server's failure. Alarms usually outlast the failure, so without this
+/// finding they would appear with no cause.
 fn recovered_server_findings(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -207,9 +207,9 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
         }
 
         let resources = known_resources(error, "/resources");
-        // The first resource is the component that failed. Match on `Resource::APP` only if it is
-        // first. Every finding about the app lists that resource, so the error would match them
-        // all.
+        // The error's first resource is the component that failed. Ignore `Resource::APP` in any
+        // later position. Every finding about the app lists that resource, so the error would match
+        // all of those findings.
         let is_error_resource = |resource: &Resource| {
             resources.first() == Some(resource)
                 || (*resource != Resource::APP && resources.contains(resource))
@@ -406,9 +406,9 @@ impl LastingChange {
                     .all(|resource| self.affected_resources.contains(resource))
         };
 
-        // Only failures raise the following alarms, so a mere slowdown does not explain them. They
-        // can also stay raised for a long time, so rule out an alarm that is much older than this
-        // change.
+        // Only failures raise these three alarms, so a mere slowdown does not explain them. They
+        // can also stay raised for a long time. A change that began long after the alarm was raised
+        // does not explain it either.
         let is_failure_alarm = matches!(
             code,
             Code::JobsDead | Code::SinkParked | Code::RequestsRefused
@@ -479,9 +479,9 @@ impl LastingChange {
 
     /// Adds this change to the finding of the alarm that explains it.
     fn attach_to(self, alarm: &mut Finding) {
-        // Replace the alarm's suspected causes (`linked_changes`) with those of this change, which
-        // are more precise: only a lasting change records when calls last succeeded. If another
-        // change is already attached to the alarm, only add to the suspected causes.
+        // This change's suspected causes (`linked_changes`) are more precise than the alarm's,
+        // because only a lasting change records when calls last succeeded. So the first change that
+        // is attached replaces the alarm's list, and later changes extend it.
         if self.change_kind == FAILS && alarm.code.is_some_and(Code::is_about_usage) {
             if alarm.concurrent_changes.is_empty() {
                 alarm.linked_changes.clear();

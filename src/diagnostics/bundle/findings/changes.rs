@@ -1,7 +1,7 @@
 //! Derives findings from recorded changes, for a diagnostics bundle's report. The findings cover
 //! imports with changed columns, buckets removed from a sink, scheduled or paused work, and the
-//! latest changes to data and settings. A sink streams changed values to an external system, which
-//! is called the sink's receiver.
+//! latest changes to data and settings. A sink streams changed values to an external system, the
+//! receiver.
 
 use serde_json::Value;
 
@@ -33,7 +33,8 @@ fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
 }
 
 /// Adds to `finding` the changes that may explain `alarm`. Also adds advice that support staff can
-/// pass on to the customer. Does nothing for an alarm about a faulty machine.
+/// pass on to the customer. Handles only alarms that clients, the app or the configuration may have
+/// caused, and not those about a faulty machine.
 pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, finding: &mut Finding) {
     if Code::from_name(&text_at(alarm, "/code")) == Some(Code::AppAlarm) {
         return link_deployment(documents, finding);
@@ -83,8 +84,8 @@ pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, find
         changes.clear();
     }
 
-    // Rule out a change if requests like the refused ones still succeeded long after the change was
-    // made.
+    // If similar requests still succeeded long after a change was made, that change did not cause
+    // the refusals. Drop it from the suspects.
     if matches!(code, Code::AccessRefused | Code::RequestsRefused)
         && let Some(success_ms) = last_success_ms(documents, &facts.resources)
     {

@@ -202,8 +202,9 @@ impl LossyLinks {
 /// bad link cannot show which end is at fault.
 pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
     let mut links = all_peer_links(documents);
-    // Ignore links to a machine that is down, because their ping statistics are stale. A failed
-    // connection attempt counts as down, unless the link has broken repeatedly.
+    // Ignore links to a machine that is down, because their ping statistics are stale. A peer
+    // counts as down if the last connection attempt failed. The exception is a link that has broken
+    // repeatedly.
     links.retain(|link| {
         link.peer.answered_pings > 0
             && (link.peer.connect_failure.is_none() || link.peer.broken_connections > 1)

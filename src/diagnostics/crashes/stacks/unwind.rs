@@ -19,8 +19,8 @@ use ringfort_base::{module_name, program};
 /// runtime, or repeat a recursion.
 const FRAMES_MAX: usize = 48;
 
-/// The address space is divided into blocks of this size. For lookups, each function symbol is
-/// assigned to the block in which it starts. That is faster than sorting the symbols.
+/// To look up a function by address, the function symbols are grouped by start address into blocks
+/// of this size. Grouping them is faster than sorting them.
 const BLOCK_BYTES: u64 = 64 * 1024;
 
 pub(super) struct Unwinder<'a> {

@@ -1,6 +1,7 @@
-//! Builds the load report that a node sends to its peers. It has the disk space, the CPU load, the
-//! progress of incoming partition transfers (handoff), and digests for comparing replicas. The
-//! report is rebuilt each time the counters are sampled for the console's charts.
+//! Builds the load report that a node sends to its peers. The report has the request rate, the disk
+//! space, the CPU load, the progress of incoming partition transfers (handoff), and digests for
+//! comparing replicas. The report is rebuilt each time the counters are sampled for the console's
+//! charts.
 
 use std::sync::atomic::Ordering;
 

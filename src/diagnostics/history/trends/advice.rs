@@ -85,7 +85,8 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
     }
 }
 
-/// Returns an explanation of the series' error code, or an empty string if the result needs none.
+/// Returns an explanation of the error code in `series.result`, or an empty string if the result
+/// needs none.
 pub(super) fn explain_result(series: &Series) -> &'static str {
     match series.result.as_str() {
         "version_needed" => {

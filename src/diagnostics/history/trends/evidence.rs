@@ -1,6 +1,6 @@
 //! Adds evidence to groups of related symptoms. A symptom is a `Trend`: a lasting change in a
-//! metric series, such as a rise in failed requests. A `SymptomGroup` is also called a cause, and
-//! its `lead` is its root symptom.
+//! metric series, such as a rise in failed requests. A `SymptomGroup` holds the symptoms of one
+//! cause. Its `lead` is the root symptom, and its `effects` follow from the lead.
 //!
 //! There are two kinds of evidence: the errors of the affected components, and suspects. A suspect
 //! is a change to configuration or data that was made when the symptoms began. A cause with its
@@ -37,11 +37,12 @@ const OTHER_SERIES_MAX: usize = 3;
 const ERRORS_MAX: usize = 3;
 /// A crash of the app's process counts as evidence only if it occurred at least this often.
 const CRASH_COUNT_MIN: u64 = 3;
-/// A client's writes to a bucket are a suspect only if they began at the same time as the symptom.
-/// The client must not have written to the bucket for this long before.
+/// A client's writes to a bucket are a suspect only if they began together with the symptom, after
+/// a pause of at least this many seconds.
 const IDLE_BEFORE_WRITES_S: u64 = 60;
 /// If client errors exceed this share of all requests, they count as a failure of the whole
-/// cluster. For example, all devices of a fleet are refused once their sign-in key is removed.
+/// cluster. This happens, for example, if a group of devices loses its sign-in key and all of the
+/// devices are refused.
 const WIDESPREAD_ERROR_SHARE: f64 = 0.2;
 const MINUTE_S: u64 = 60;
 
@@ -82,9 +83,9 @@ impl ClusterEvidence<'_> {
         let mut merged_causes: Vec<(SymptomGroup, Suspects)> = Vec::new();
         for mut cause in causes.into_iter().take(FINDINGS_MAX) {
             let mut suspects = self.select_suspects(&cause, &changes);
-            // After the app has changed, a "not found" result is weak evidence. The new version may
-            // read a missing optional key, and then fail for an unrelated reason. So if the lead is
-            // such a result, replace it with the first effect.
+            // After the app (the customer's deployed code) has changed, a "not found" result is
+            // weak evidence. The new version may read a missing optional key, and then fail for an
+            // unrelated reason. So if the lead is such a result, make the first effect the lead.
             let may_be_harmless_miss =
                 cause.lead.change == FAILS && !cause.lead.series.is_failure();
             if may_be_harmless_miss
@@ -194,8 +195,9 @@ impl ClusterEvidence<'_> {
             self.add_changed_task(lead, &resources, &changes, &mut suspects);
         }
 
-        // An export (a function of the app) or an external server may have failed from its very
-        // first call. In that case no change broke it: the suspected changes only created it.
+        // An export (a function of the app) or an external server may have had no calls before the
+        // fault began. Then no change broke it, so do not blame a change. Keep `linked_changes`
+        // only if nearly all of its calls have failed.
         if lead.is_fault() && lead.series.kind.belongs_to_app() {
             let periods = self
                 .traffic
@@ -212,10 +214,10 @@ impl ClusterEvidence<'_> {
         suspects
     }
 
-    /// Adds a change to a scheduled task as a suspect for missing keys: the task may have stopped
-    /// refreshing keys that have a TTL. The change counts only if the writes to the bucket stopped
-    /// at the same time. The search reaches further back than for other changes, because the keys
-    /// disappear a whole TTL after their last write.
+    /// If reads miss keys, checks whether a changed scheduled task is the cause, and adds that
+    /// change to `suspects`. The task may have stopped refreshing keys that have a TTL. The change
+    /// counts only if the writes to the bucket stopped at the same time. It may be older than other
+    /// suspects, because the keys expire a whole TTL after their last write.
     fn add_changed_task(
         &self,
         miss_trend: &Trend,
@@ -349,9 +351,9 @@ impl ClusterEvidence<'_> {
         }
 
         let errors = self.view.errors.iter().filter(|error| {
-            // Whenever the app's code fails or is slow, the app is in `affected`. Any crash of the
-            // app's process would then pass this filter. Ignore rare crashes, which are probably
-            // unrelated.
+            // Ignore rare crashes of the app's process, which are probably unrelated. The check of
+            // `affected` below cannot exclude them, because `affected` contains the app whenever
+            // any of the app's code fails or is slow.
             let is_isolated_crash =
                 error.resources.first() == Some(&Resource::APP) && error.count < CRASH_COUNT_MIN;
             cause.has_fault()
@@ -516,10 +518,10 @@ impl ClusterEvidence<'_> {
     }
 }
 
-/// Whether `writes` may have caused `symptom` in the same bucket. The written keys are unknown.
-/// Writes never explain refused requests. Uploads never count, because an upload may only have
-/// added a file that nobody reads. If an upload replaces a file that devices download, the timeline
-/// already records it.
+/// Whether `writes` may have caused `symptom` in the same bucket. The answer is a guess, because
+/// the written keys are unknown. Writes never explain refused requests. Uploads are never blamed,
+/// because they may only have added a file that nobody reads. An upload that replaces a file in use
+/// by devices is already a suspect through the timeline.
 fn may_cause(writes: &Series, symptom: &Series) -> bool {
     let is_refused = symptom.is_client_request()
         && symptom.kind == SeriesKind::Bucket
@@ -545,9 +547,9 @@ fn have_calls_stopped_at_change(periods: &[Period], change_age_s: u64, onset_age
 
 /// Returns the range of ages at which a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
-    // A fault (a failure or slowdown) began within the first time slot of the history that shows
-    // it. Recent slots are `STEP_S` long. After about half an hour, they are merged into longer
-    // slots.
+    // A fault (a failure or slowdown) began within the first time slot that shows it, so the slot's
+    // length limits the precision. The history's recent slots are `STEP_S` long. After about half
+    // an hour, they are merged into longer slots.
     let slot_s = if trend.is_fault() && trend.age_s <= 25 * 60 {
         STEP_S
     } else {
@@ -584,9 +586,10 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     }
 }
 
-/// Whether a rise coincides with the loss of a machine. Such a rise is not real. The other machines
-/// now count the requests of the lost machine's clients. The earlier requests of those clients are
-/// missing, because the lost machine stored their counts.
+/// Whether `trend` is a rise that coincides with the loss of a machine. Such a rise is not real.
+/// The lost machine's clients have moved to other machines, which now count their requests. The
+/// counts of their earlier requests were on the lost machine and are missing, so the total appears
+/// to rise.
 fn is_caused_by_lost_machine(trend: &Trend, timeline: &[EntryView], now_ms: u64) -> bool {
     let onset_ms = now_ms.saturating_sub(trend.age_s * 1000);
     let losses = timeline.iter().filter(|entry| {

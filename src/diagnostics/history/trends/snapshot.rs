@@ -179,9 +179,9 @@ impl Trends {
 
 fn merge_histories(counts: &[History], durations: &[History]) -> Traffic {
     // Find how far back every counted outcome also has a duration. Older releases recorded only
-    // counts, so a machine's counts may reach further back than its durations. Only such machines
-    // limit the result. A newly joined machine does not, because both of its histories are equally
-    // short.
+    // counts, so a machine's counts may reach further back than its durations. Take the shortest
+    // history of durations among such machines. A newly joined machine is not among them, because
+    // both of its histories are equally short.
     let covered_s = |part| MergedHistory::from_histories(std::slice::from_ref(part)).covered_s();
     let covered_spans = counts
         .iter()

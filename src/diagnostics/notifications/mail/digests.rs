@@ -21,7 +21,7 @@ use ringfort_runtime::settings::mail::{MailOptions, sanitize_header};
 /// Once a scan's unsent ids take this many bytes, the scan pauses until the next digest is sent.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 
-/// One scan for each alarm that is raised or still has unsent object ids.
+/// Holds one `AlarmScan` for each alarm that is raised or still has unsent object ids.
 pub(super) struct Digests(BTreeMap<Subject, (AppAlarm, AlarmScan)>);
 
 /// Scans the objects that have raised one alarm, page by page. A round is one pass over all pages.
@@ -134,9 +134,9 @@ impl Digests {
             }
             let (subject, text) = compose_digest(alarm, unsent_ids.len());
 
-            // `mail_to` gets an ordinary alarm mail when the first object raises the alarm. So it
-            // needs a mail with the count only for further objects: if there are several now, or if
-            // the ordinary mail has already been sent.
+            // When the first object raises the alarm, `mail_to` gets an ordinary alarm mail. A mail
+            // with the count is needed only for further objects. There are further objects if
+            // several ids are unsent, or if the ordinary mail has already been sent.
             let needs_count_mail = unsent_ids.len() > 1
                 || mailed_alarms.contains(&AlarmKey {
                     code: Code::AppAlarm,

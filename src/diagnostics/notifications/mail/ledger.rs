@@ -16,9 +16,9 @@ use ringfort_store::data_dir;
 
 /// The hourly limit on mails about alarms and crashes. Further mails would add no information.
 const MAILS_PER_HOUR_MAX: u32 = 6;
-/// The hosted app can define alarms, which its stateful objects raise. A digest is one mail that
-/// lists the objects that raised an alarm. Each alarm may send this many digests in a burst, and
-/// then one per [`DIGEST_INTERVAL_MS`].
+/// The number of digests that one alarm may send in a burst. After that, it may send one per
+/// [`DIGEST_INTERVAL_MS`]. A digest is a mail that lists the hosted app's stateful objects that
+/// have raised an app-defined alarm.
 const DIGEST_BURST: u64 = 3;
 const DIGEST_INTERVAL_MS: u64 = 600_000;
 
@@ -47,8 +47,7 @@ pub(super) struct MailLedger {
     #[serde(rename = "digests")]
     digest_refill_times: BTreeMap<String, u64>,
     /// For each alarm, the ids of the objects that wait for the next digest. They are saved because
-    /// the alarm may have ended by the next start, and listing the active alarms would then miss
-    /// them.
+    /// they cannot be recomputed after a restart: the alarm may have ended by then.
     #[serde(rename = "unsent")]
     pub(super) unsent_ids: Vec<(AppAlarm, BTreeSet<String>)>,
 }
@@ -99,7 +98,8 @@ impl MailLedger {
                 .any(|crash| crash.fingerprint == *fingerprint && is_recent(crash))
         });
 
-        // A report with an implausible date may be recent, so it is mailed once.
+        // A report with an implausible date comes from a wrong clock and may in fact be recent, so
+        // mail it too.
         let is_misdated = |crash: &Short| {
             dates::is_future(effective_time_ms(crash), now_ms)
                 || dates::is_too_early(effective_time_ms(crash))

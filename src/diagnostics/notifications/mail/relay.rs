@@ -79,8 +79,8 @@ impl Relay {
         };
         let (host, port, security) = parse_relay_url(&options.relay_url)
             .ok_or_else(|| FailureKind::Unreachable.with_reason("`mail_server` is no address"))?;
-        // Refuse to send the password without TLS. This check is needed for settings from a
-        // configuration file, because only cluster-wide settings are checked when they are stored.
+        // Refuse to send the password without TLS. Cluster-wide settings were already checked when
+        // they were stored, but settings from a configuration file were not.
         check_login(&options.relay_url, &options.user)
             .map_err(|why| FailureKind::Login.with_reason(why))?;
 

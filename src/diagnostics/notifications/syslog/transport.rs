@@ -24,9 +24,9 @@ use ringfort_runtime::worker;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a connection must stay open before its messages count as delivered. A load balancer
-/// whose server is down retries for some seconds, and then closes the connection. If that close
-/// came just after ours, it would look like a confirmation. This value is therefore chosen so that
-/// no common load balancer timeout lies between `HOLD_DURATION` and
+/// whose server is down retries for some seconds, and then closes the connection. If its close came
+/// just after we closed our half, it would look like a confirmation. This value is therefore chosen
+/// so that no common load balancer timeout lies between `HOLD_DURATION` and
 /// `HOLD_DURATION + CLOSE_TIMEOUT`.
 const HOLD_DURATION: Duration = Duration::from_millis(12_500);
 /// After we close our half, the server must close its half within this time to confirm the
@@ -35,8 +35,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time to wait after the close timeout, to measure how late a slow server closes.
 const LATE_CLOSE_WAIT: Duration = Duration::from_secs(5);
 const HOLD_DURATION_MAX: Duration = Duration::from_secs(60);
-/// No new messages are accepted for this long before a connection is closed, so that a slow server
-/// can finish reading before the close.
+/// We stop writing new messages this long before we close a connection, so that a slow server can
+/// finish reading in time.
 const CATCH_UP_DURATION: Duration = Duration::from_millis(2500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -260,8 +260,8 @@ fn stalled_reader_error() -> io::Error {
     io::Error::other("it takes the connection, but does not read to the end")
 }
 
-/// Connects to the server. The settings for the app's outgoing calls (`may_call` and the proxy) do
-/// not apply, because an admin chooses this server.
+/// Connects to the server directly. The allow list (`may_call`) and the proxy for the hosted app's
+/// outgoing calls do not apply, because an admin chooses this server.
 async fn connect(
     SyslogServer {
         url, authorities, ..

@@ -1,6 +1,6 @@
 //! One node's table of the latest request of each device, grouped by fleet (a named set of
-//! devices). The table also maintains samples of its devices. The samples of all nodes are merged
-//! to count the devices in the cluster.
+//! devices). The table also keeps hash-based samples of the device ids. Merging the samples of all
+//! nodes gives an estimate of the number of distinct devices in the cluster.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -90,9 +90,9 @@ pub fn is_within_period(period_s: u32, at_s: u32, now_s: u32) -> bool {
     (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_WINDOW_S)).contains(&at_s)
 }
 
-/// Different nodes may have different request times for one device. Returns a sort key for choosing
-/// the latest time. A later time ranks higher. But a time far in the future ranks lowest, because
-/// it comes from a wrong clock.
+/// Returns a sort key for choosing the latest of the request times that different nodes have for
+/// one device. A later time ranks higher. A time far in the future ranks lowest, because it comes
+/// from a wrong clock.
 pub fn recency_rank(at_s: u32, now_s: u32) -> u32 {
     if at_s > now_s.saturating_add(ACTIVE_WINDOW_S) {
         0
@@ -191,8 +191,8 @@ impl ContactTable {
             .unwrap_or_default()
     }
 
-    /// Returns a sample of the devices that were admitted in recent periods. Not all of them are
-    /// still active.
+    /// Returns a sample of the devices that were recently active. It covers whole periods of
+    /// `ACTIVE_WINDOW_S` seconds, so some of its devices may no longer be active.
     pub(super) fn recent_sample(&self, fleet_key: &str, now_s: u32) -> DeviceSample {
         let samples_by_period = self
             .fleets

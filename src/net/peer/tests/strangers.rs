@@ -268,7 +268,7 @@ async fn invalid_certificates_fail_the_handshake() {
 #[tokio::test]
 async fn a_dialler_rejects_the_wrong_node_and_a_non_peer_certificate() {
     let (node1, node2, authority, _third_identity) = connected_pair_with_third_identity().await;
-    // Node 2 is given node 1's address for node 4, so it reaches the wrong node.
+    // Tell node 2 that node 4 is at node 1's address, so that the dial reaches the wrong node.
     assert!(node2.peers.add_member(NodeId(4), vec![node1.address()]));
     eventually("the wrong node is noticed", || {
         node2.event_count(TransportEvent::WrongNode) > 0

@@ -63,7 +63,7 @@ impl RepairBacklog {
         let concurrency = self.pair_count.clamp(1, ACTIVE_COMPARISONS_MAX) as u64;
         let transfer_ms = |bytes: u64, bytes_per_s: u64| bytes.saturating_mul(1000) / bytes_per_s;
         [
-            // The number of concurrent comparisons is limited, so some start in a later round.
+            // Only `PENDING_COMPARISONS_MAX` comparisons start per round. The rest wait.
             extra_rounds.saturating_mul(millis(ROOT_COMPARISON_INTERVAL)),
             RECHECK_DELAY_MS,
             transfer_ms(self.pair_bytes, HANDOFF_BYTES_PER_SECOND * concurrency),

@@ -28,8 +28,9 @@ pub struct CopyState {
     pub differs_since_ms: Option<u64>,
     /// When the roots last differed.
     last_differed_ms: u64,
-    /// When differing roots were first seen after the other owner's last absence. The owner counts
-    /// as absent after [`UNCOMPARED_AFTER_MS`] without a root from it.
+    /// When the roots first differed after a gap of at least [`UNCOMPARED_AFTER_MS`] without
+    /// differing roots. Such a gap occurs while the other owner is down, and does not count towards
+    /// the duration of a difference.
     exchange_resumed_ms: u64,
     /// When the last comparison ended.
     last_compared_ms: Option<u64>,

@@ -11,9 +11,8 @@ use crate::cluster::member::message::{Goodbye, GossipRecord, StatusReport};
 use ringfort_base::limits::{FIRST_CONTACT_GRACE, NODE_LOST_AFTER, RECENT_CONTACT_WINDOW};
 use ringfort_base::time::millis;
 
-/// A peer may send messages even after it was marked down. The peer then counts as still sending
-/// for this long after each message. The timeout is long, because a peer that receives no replies
-/// sends less and less often.
+/// How long `is_sending` stays true after a report that arrived while the peer was already marked
+/// down. The timeout is long, because a peer that receives no replies sends less and less often.
 const DOWN_BUT_SENDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node that announced a restart may be away before it is marked down. The node must
 /// replay its journal before it responds again.
@@ -163,8 +162,9 @@ impl PeerState {
     /// Returns why the peer may still return, or `None` if it has been away long enough to count as
     /// permanently lost.
     pub fn may_return(&self, now_ms: u64) -> Option<MayReturnReason> {
-        // The last report alone could overstate the absence, because other nodes may have seen the
-        // peer since then. So use the time of the last status change if that is later.
+        // Count the absence from the peer's last report or its last status change, whichever is
+        // later. The report alone could overstate the absence, because the peer stays up for as
+        // long as other nodes can reach it.
         let last_seen_ms = self.status_since_ms.max(self.reported_at_ms.unwrap_or(0));
         let ago_ms = now_ms.saturating_sub(last_seen_ms);
         match self.status {
@@ -190,8 +190,8 @@ impl PeerState {
         )
     }
 
-    /// Whether `foca` considers the peer alive or suspect. This node sends join requests (SWIM
-    /// announcements) only to inactive peers.
+    /// Whether `foca` considers the peer alive or suspect. If not, this node keeps trying to
+    /// establish contact, by sending the peer SWIM announcements.
     pub(super) fn is_active(&self) -> bool {
         self.is_active
     }

@@ -20,9 +20,9 @@ const SLOT_SECONDS: u64 = 600;
 /// section has been busy.
 const PAUSE_MS_MIN: u64 = 10_000;
 const PAUSE_MS_MAX: u64 = 600_000;
-/// Every sweep rereads the rows that cannot be purged. To limit that work, the maximum pause is
-/// this value times the number of unpurged rows, if that exceeds `PAUSE_MS_MAX`. All 256 partitions
-/// together then reread about 2,560 rows a second.
+/// Every sweep rereads the rows that cannot be purged. To limit that work, many such rows raise the
+/// maximum pause above `PAUSE_MS_MAX`, to this value times the number of rows. A partition then
+/// rereads about 10 rows a second, and all 256 partitions about 2,560.
 const PAUSE_MS_PER_UNPURGED_ROW: u64 = 100;
 /// The maximum pause, however many rows are unpurged.
 const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;

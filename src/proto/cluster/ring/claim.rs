@@ -34,9 +34,10 @@ const LEADING_POSITIONS: usize = 3;
 
 /// The cost of a move: assigning a partition to a node that did not own it.
 const MOVE_COST: u64 = 1;
-/// The cost of assigning a node one more partition than its share (its number of partitions
-/// according to its weight). It exceeds the cost of all moves together, because there are fewer
-/// than 2^10 moves. Zone limits need no cost, because they are hard constraints.
+/// The cost of assigning a partition to a node beyond its share (the number of partitions that its
+/// weight entitles it to). One run of `fill_positions` makes fewer than 2^10 moves, so this cost
+/// exceeds that of all moves together. Balance thus takes priority over avoiding moves. Zone limits
+/// need no cost, because they are hard constraints.
 const OVER_SHARE_COST: u64 = 1 << 20;
 
 /// Computes the preference lists of all partitions. Each list contains every node with a nonzero
@@ -212,9 +213,9 @@ impl ClaimInput {
             let partition_vertex = flow.add_vertex();
             let partition_edge = flow.add_edge(source, partition_vertex, len - list.len(), 0);
             let capacity_by_zone = self.shares.capacity_by_zone(len, list);
-            // The edge that was added first wins a tie. So each partition starts adding edges at a
-            // different zone and node. Without this rotation, all partitions would choose the same
-            // combination of nodes.
+            // Among equally cheap choices, the flow solver takes the edge that was added first. So
+            // each partition starts adding edges at a different zone and node. Without this
+            // rotation, all partitions would choose the same combination of nodes.
             for (zone, capacity) in rotated(&capacity_by_zone, partition) {
                 let zone_vertex = flow.add_vertex();
                 let zone_edge = flow.add_edge(partition_vertex, zone_vertex, *capacity, 0);

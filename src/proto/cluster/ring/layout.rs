@@ -48,9 +48,9 @@ pub struct Layout {
     pub candidates: BTreeMap<NodeId, Candidate>,
     /// The zones of nodes that are no longer candidates but are still in a list.
     pub leaving_zones: BTreeMap<NodeId, String>,
-    /// The highest layout version that each node has *adopted*, that is, stored durably. A node
-    /// refuses a request whose [`Assignment::epoch`] is below the partition's epoch in the node's
-    /// adopted layout.
+    /// The highest layout version that each node has *adopted*, that is, stored durably. Every
+    /// request carries its partition's [`Assignment::epoch`]. A node refuses the request if its
+    /// adopted layout has a higher epoch for that partition.
     pub adopted_versions: BTreeMap<NodeId, u64>,
     pub(super) assignments: PerPartition<Assignment>,
 }
@@ -235,9 +235,9 @@ impl Assignment {
         self.lists().map(move |list| list.write_quorum(replication))
     }
 
-    /// Returns the quorums that must store a value before a read may return it. Then no later read
-    /// misses the value, even if its write was never acked. Such reads are called *stable*. Each
-    /// list has one quorum, whose size is the smaller of R and W.
+    /// Returns the quorums for a *stable* read, which returns a value only after these quorums have
+    /// stored it. Then no later read misses the value, even if its write was never acked. Each list
+    /// has one quorum, whose size is the smaller of R and W.
     pub fn stable_read_quorums(
         &self,
         replication: BucketReplication,
@@ -246,8 +246,8 @@ impl Assignment {
             .map(move |list| list.stable_read_quorum(replication))
     }
 
-    /// Returns the quorum that a read needs. It may have fewer owners than are required, and the
-    /// read then fails.
+    /// Returns the quorum that a read needs. Only synced owners count, so the quorum may list fewer
+    /// owners than its `required_count`. The read then fails.
     pub fn read_quorum(&self, replication: BucketReplication) -> Quorum<'_> {
         if Mutant::ReadOnlyTheNewLayout.is_on()
             && let Some(next) = &self.next

@@ -71,8 +71,8 @@ pub struct BucketReplication {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PreviousParams {
     pub params: ReplicationParams,
-    /// The layout version of the change. Lists of owners that were introduced before this version
-    /// use `params`.
+    /// The layout version at which the change began. (The layout holds all partitions' owner
+    /// lists.) Lists that were introduced before this version use `params`.
     pub before_version: u64,
 }
 

@@ -1,5 +1,5 @@
-//! A plan holds the next preference lists (ordered owners) of all partitions. Its preview shows
-//! which data would move.
+//! A plan proposes a preference list (an ordered list of owners) for every partition. Its preview
+//! shows which data would move, and how the cluster's fault tolerance would change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,8 +53,8 @@ pub struct PartitionCounts {
 }
 
 impl Plan {
-    /// Plans the lists for these candidates. If a partition is in a transition (change of owners),
-    /// planning starts from the owners that it is moving to, so that the transition is not
+    /// Computes the preference lists for these candidates. If a partition's owners are already
+    /// changing, the computation starts from its future owners, so that the change is not
     /// restarted. If all candidates have weight 0, the lists are empty and the plan cannot be
     /// committed.
     pub fn new(layout: &Layout, candidates: BTreeMap<NodeId, Candidate>) -> Self {

@@ -15,9 +15,9 @@ use ringfort_base::id::NodeId;
 
 /// What a node must merge to become synced in one list of a partition.
 ///
-/// A merge counts only if its source was listed in `requirements` at the time of the merge, and
-/// neither `target_list_id` nor `source_list_id` has changed since. Without this rule, a node could
-/// count a source that was not yet synced when it was merged.
+/// A merge counts only if its source was listed in `requirements` at that time, because an unlisted
+/// source may not have been synced yet. Earlier merges stop counting when `target_list_id` or
+/// `source_list_id` changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeSources {
     /// The id of the list in which the node will become synced. A list's id is its
@@ -70,8 +70,8 @@ impl MergeSources {
 
 impl Assignment {
     /// Returns what `node` must merge, with one entry for each list in which it is an unsynced
-    /// owner. The current list comes first. If `node` is a source itself, it counts as merged once
-    /// it has adopted the epoch.
+    /// owner. The current list comes first. `node` can be one of its own sources, if it is synced
+    /// in the current list. It then counts as merged once it has adopted the epoch.
     ///
     /// The required number of sources depends on the list:
     /// - For the current list, one synced owner is enough. That owner has all writes that were
@@ -93,8 +93,8 @@ impl Assignment {
     /// layout first [marks the node as lost](super::layout::Layout::mark_lost). The node must then
     /// merge N-W+1 *other* owners before it serves again, or all other owners if there are fewer.
     ///
-    /// One source is not enough, because a write may have been only on this node and W-1 others. If
-    /// this node alone acked a write, that write may be lost.
+    /// One source is not enough, because a write may have been only on this node and W-1 others.
+    /// With W = 1, a write that only this node stored cannot be recovered.
     pub fn refill_sources(&self, node: NodeId, replications: &[BucketReplication]) -> MergeSources {
         let replications = distinct_or_default(replications);
         let owned_buckets = replications
@@ -123,10 +123,11 @@ impl Assignment {
     }
 
     /// Returns the fallback sources for when a [full refill](Self::refill_sources) can never
-    /// finish. That happens when its sources have left the cluster or need a refill themselves.
-    /// Returns `None` if a full refill can finish.
+    /// finish. That happens when the required sources have left the cluster or need a refill
+    /// themselves. Returns `None` if a full refill can finish.
     ///
-    /// The fallback sources may lack acked writes, so an operator must accept that loss.
+    /// The fallback merges every other owner that is still a member, and is either synced or marked
+    /// as lost. These sources may lack acked writes, so an operator must accept that loss.
     pub fn partial_refill_sources(
         &self,
         node: NodeId,
@@ -145,8 +146,9 @@ impl Assignment {
             let other_owners = || rule.owners.iter().copied().filter(|&owner| owner != node);
             let member_owners = || other_owners().filter(|&owner| is_member(owner));
 
-            // If at least one owner is synced, the others can become synced by merging its data.
-            // Owners that are marked as lost cannot, because they need a refill.
+            // Count the owners that are synced or can become synced. That takes at least one synced
+            // owner to merge from. Owners marked as lost do not count, because they need a refill
+            // themselves.
             let has_synced_member = member_owners().any(|owner| self.current.is_synced(owner));
             let syncable_count = member_owners()
                 .filter(|&owner| has_synced_member && !is_lost(owner))
@@ -180,9 +182,9 @@ impl Assignment {
     }
 
     /// Whether `source` sends a bucket's data to `receiver`. It does if `source` owns the bucket in
-    /// the current list, and `receiver` owns the bucket in either list. The receiver needs no other
-    /// buckets. It can become their owner only through another transition, and it then merges
-    /// again.
+    /// the current list, and `receiver` owns the bucket in either list. The receiver does not need
+    /// the buckets that it does not own. Gaining such a bucket takes another transition, in which
+    /// the receiver merges its sources again.
     pub fn sends_bucket(
         &self,
         source: NodeId,
@@ -218,10 +220,10 @@ impl Assignment {
             .iter()
             .copied()
             .filter(|&replication| list.quorum_rule(replication).owners.contains(&node));
-        // Skip the buckets for which this node is the only owner in the current list, because they
-        // have no source. Nothing is missed, because such a bucket was created after the list
-        // became current. An older bucket would have kept the list from becoming current until this
-        // node was synced.
+        // For the current list, skip the buckets whose only owner is this node, because they have
+        // no source. Such a bucket has no writes to copy, because it was created after the list
+        // became current. Had it existed earlier, the list could not have become current with this
+        // node unsynced.
         let owned_buckets = owned_buckets
             .filter(|&replication| is_next_list || list.quorum_rule(replication).owners.len() > 1);
         let requirements = owned_buckets.map(|replication| {

@@ -54,9 +54,9 @@ pub enum LayoutChangeError {
 
 impl Layout {
     /// Commits a plan. A partition starts a transition only if its owners or quorum sizes change
-    /// for some bucket. If a partition's next list does not serve reads yet, the plan replaces that
-    /// list. If the plan names the current owners again, it cancels the transition. An error leaves
-    /// the layout unchanged.
+    /// for some bucket. A transition in progress can be altered until its next list serves reads:
+    /// the plan replaces the next list, or cancels the transition if it names the current owners.
+    /// An error leaves the layout unchanged.
     pub fn commit_plan(
         &mut self,
         plan: Plan,
@@ -231,9 +231,10 @@ impl Layout {
     /// merged the data of its [refill sources](Assignment::refill_sources) and reported that it is
     /// synced.
     ///
-    /// Raises the epochs of the node's partitions, so that writes in flight are refused. Otherwise
-    /// a write could count an ack that the node gave before it lost its data. If that write reached
-    /// the sources only after the node had copied from them, it would be acked with too few copies.
+    /// Raises the epochs of the node's partitions, so that writes in flight are refused. Without
+    /// that, a write could count an ack for a copy that the node has since lost. The refill would
+    /// not restore that copy if the write reached the sources after the node had merged them. The
+    /// write would then succeed with too few copies.
     pub fn mark_lost(&mut self, node: NodeId) {
         self.version += 1;
         self.adopted_versions.remove(&node);
@@ -266,8 +267,8 @@ impl Layout {
     }
 
     /// Lets the cluster continue without `gone_nodes`, which are permanently lost
-    /// (`--accept-loss`). They no longer count as synced. Returns the partitions that those nodes
-    /// blocked. These partitions may have lost acked writes.
+    /// (`--accept-loss`). Marks those nodes as unsynced. Returns the *blocked* partitions, which
+    /// could not make progress without those nodes. A blocked partition may have lost acked writes.
     ///
     /// In a blocked partition, `gone_nodes` are removed from the current list, and the next owners
     /// merge the data of all remaining owners. If the removal empties the current list, the next
@@ -460,16 +461,18 @@ impl Assignment {
             },
         };
         if next.has_lost_read_quorum(gone_nodes, replications) {
-            // Every acked write is also on W owners of the current list. So reads can use the
-            // current list again until a new plan is committed.
+            // The next list has lost its read quorum, so reads use the current list until a new
+            // plan is committed. That is safe, because every acked write is also on W owners of
+            // the current list.
             next.reads_since_version = None;
         }
 
         if !self.current.covers_acked_writes(gone_nodes, replications) {
             let mut remaining_list = self.current.without_gone_nodes(gone_nodes, replications);
             if remaining_list.owners.is_empty() {
-                // A write acked during the transition may be on only some of the next owners. So
-                // each next owner must merge the data of all the others.
+                // All current owners are gone, so the next owners also form the current list. Each
+                // of them must then merge the data of all the others, because a write acked during
+                // the transition may be on only some of them.
                 remaining_list = PreferenceList {
                     since_version: version,
                     ..next.list.without_gone_nodes(gone_nodes, replications)
@@ -601,8 +604,8 @@ impl PreferenceList {
         answering_count < rule.min_read_size
     }
 
-    /// Whether the owners that are not in `gone_nodes` together hold every acked write. At least
-    /// one of them must also be synced, so that it can sync the others.
+    /// Whether the owners that are not in `gone_nodes` together hold every acked write. Also
+    /// requires a synced owner, from which the unsynced owners can copy.
     fn covers_acked_writes(
         &self,
         gone_nodes: &BTreeSet<NodeId>,
@@ -626,8 +629,8 @@ impl PreferenceList {
             .any(|node| self.is_synced(*node))
     }
 
-    /// Returns the list without the nodes in `gone_nodes`. If no remaining owner is synced, all
-    /// count as synced, for lack of a better source.
+    /// Returns the list without `gone_nodes`, and without the owners that no bucket uses. If no
+    /// remaining owner is synced, all count as synced, for lack of a better source.
     fn without_gone_nodes(
         &self,
         gone_nodes: &BTreeSet<NodeId>,

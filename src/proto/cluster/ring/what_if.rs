@@ -31,9 +31,9 @@ pub struct ChangeOutcome {
     pub after: FaultTolerance,
 }
 
-/// Simulates the change. The starting point is `layout` with all ownership changes in progress
-/// completed. Returns `None` if no node owns data before or after the change, or if the changed
-/// node is not in the layout.
+/// Simulates the change. It starts from `layout` as it will be once all ownership changes in
+/// progress are complete. Returns `None` if the node to remove or reweight is not in the layout, or
+/// if the cluster would have no data owner either before or after the change.
 pub fn simulate(
     layout: &Layout,
     live_nodes: &BTreeSet<NodeId>,

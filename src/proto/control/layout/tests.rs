@@ -601,8 +601,8 @@ fn a_recovery_must_raise_the_generation() {
 
 #[test]
 fn the_preference_lists_of_a_fixed_command_sequence_match_a_golden_digest() {
-    // The digest must never change: a node of a later release applies the same commands, and must
-    // compute the same owners.
+    // The digest of the owner lists must never change: a node of a later release applies the same
+    // commands, and must compute the same owners.
     let mut state = one_node_cluster();
     for _ in 0..6 {
         join(&mut state);

@@ -1,6 +1,6 @@
-//! Checks that a cluster can be upgraded to this release. If the check fails, the running (older)
-//! release displays the error as the reason why the upgrade has stopped. Each error message
-//! therefore includes its remedy on the same line.
+//! Checks that a cluster can be upgraded to this release. The new release runs the check. If it
+//! fails, the old release displays the error as the reason why the upgrade has stopped. Each error
+//! message therefore includes its remedy on the same line.
 
 use crate::control::State;
 use crate::level::FormatLevel;
@@ -29,9 +29,9 @@ pub enum UnsupportedUpdate {
 
 /// Checks that this release can join the cluster.
 ///
-/// The launcher is the originally installed program. After an upgrade, it starts the newer release.
-/// `launcher_release` is the launcher's release, or `None` if the node still runs the launcher's
-/// own program.
+/// The launcher is the node's first process, and runs the program that was originally installed.
+/// After an upgrade, it starts the newer release. `launcher_release` is the launcher's version, or
+/// `None` if the node still runs the originally installed program.
 pub fn check(state: &State, launcher_release: Option<&str>) -> Result<(), UnsupportedUpdate> {
     let mut members = state.current_members().map(|(_, member)| member);
     if let Some(outdated_member) = members.find(|member| !release::is_supported(&member.release)) {

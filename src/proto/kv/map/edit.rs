@@ -19,8 +19,8 @@ use crate::mutant::Mutant;
 pub(super) const RESET_RETENTION_MS: u64 = 30 * 86_400_000;
 /// The maximum number of resets in one record.
 const RESETS_MAX: usize = 2000;
-/// A removed field's name stays in the record as long as the field has resets. This limits the
-/// combined length of such names.
+/// The maximum combined length of the names of removed fields. Such a name stays in the record as
+/// long as the field has resets.
 const REMOVED_NAMES_BYTES_MAX: usize = super::BYTES_MAX;
 
 /// One write to a record. `dot` is its unique id, and `stamp` its hybrid logical clock timestamp.
@@ -67,10 +67,10 @@ impl Field {
             if let (ItemContent::Total { sum, .. }, Some(total_start)) =
                 (&item.content, item.total_start())
             {
-                // If this write started the total, no other replica has seen it, so no reset is
-                // needed. But drop this write's deduplication notes (`AddNote` items). A later edit
-                // of the same write may start another total with the same dot, and the notes would
-                // seem to belong to it.
+                // If this write started the total, no other replica has seen the total, so no reset
+                // is needed. Only drop the `AddNote` items that record this write's adds for
+                // deduplication. A later edit in the same patch may start a new total with the same
+                // dot, and those notes would then seem to describe the new total.
                 if total_start == write.dot {
                     self.items.retain(|other| {
                         other.dot != write.dot
@@ -104,8 +104,9 @@ impl Field {
         self.children.retain(|_, child| !child.is_empty());
     }
 
-    /// Removes the items that the write has seen. Totals are always removed, because the client's
-    /// context does not show which adds of a total the client has seen.
+    /// Removes the items that the write has seen, in this field and its descendants. Totals are
+    /// removed whether seen or not, because `read_context` cannot tell how much of a total the
+    /// client has seen.
     pub(super) fn clear(&mut self, write: &Write<'_>) {
         self.remove_items(write, |item| {
             item.total_start().is_some() || write.has_seen(item.dot)
@@ -201,8 +202,8 @@ impl Field {
 
         self.require_shape(Shape::Map, Fault::ParentNotAMap, write)?;
         let child = self.get_or_create_child(name.clone(), depth)?;
-        // Only the last field in the path can disappear. Its parent then remains as an empty map,
-        // so higher ancestors need no check.
+        // Only the last field in the path can disappear. If it was its parent's only child, the
+        // parent remains as an empty map. So higher ancestors never disappear.
         let may_disappear = remaining_path.is_empty() && child.exists();
         child.edit_at_path(remaining_path, depth + 1, change, write)?;
         let has_disappeared = may_disappear && !child.exists();
@@ -336,9 +337,10 @@ impl Field {
         }
     }
 
-    /// Drops the oldest resets until the limits on age, count and name length are met. As an
-    /// exception, a reset is retained while its total still exists. A total survives its removal if
-    /// its actor added to it concurrently.
+    /// Drops the oldest resets, to enforce the limits on their age, their count and the name
+    /// lengths of removed fields. A reset is always retained while its total still exists, because
+    /// the counter's value depends on it. That happens if the total's actor added to the total
+    /// concurrently with the removal.
     pub(super) fn drop_old_resets(&mut self, now: Stamp) {
         let mut reset_stamps = Vec::new();
         self.visit_items(&mut |item| {

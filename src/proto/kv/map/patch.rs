@@ -291,8 +291,8 @@ impl Patch {
         }
     }
 
-    /// Whether any `add` has a `least` or `most` bound. Whether such a patch succeeds reveals
-    /// something about the counter's value, so the writer also needs permission to read.
+    /// Whether any `add` has a `least` or `most` bound. The success or failure of such a patch
+    /// reveals something about the counter's value, so the writer also needs permission to read.
     pub fn has_bound(&self) -> bool {
         self.edits
             .iter()

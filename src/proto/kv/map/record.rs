@@ -39,9 +39,10 @@ pub(super) enum ItemContent {
     /// The sum of one actor's adds to a counter, starting with that actor's write
     /// `first_write_number`. Only that actor updates the total.
     Total { first_write_number: u64, sum: i128 },
-    /// Marks a total as removed. `total_start` is the total's first write. At the removal, the
-    /// total had reached `sum` with write `last_write_number`. If the total's actor added to it
-    /// concurrently, the total survives the merge, and `sum` is subtracted from it.
+    /// Marks a total as removed. `total_start` identifies the total by its first write. `sum` is
+    /// the total's value at the removal, and `last_write_number` its latest write at that time. If
+    /// the total's actor added to it concurrently, the total survives the merge. `sum` is then
+    /// subtracted, so that only the concurrent adds count.
     Reset {
         total_start: Dot,
         last_write_number: u64,
@@ -150,8 +151,8 @@ impl Field {
         self.latest_item().is_some() || self.children.values().rev().any(Self::exists)
     }
 
-    /// Whether the field has this shape or does not exist. Each edit checks every ancestor of the
-    /// edited field for `Shape::Map`. So that shape has a fast path, which skips the descendants.
+    /// Whether the field has this shape or does not exist. `Shape::Map` has a fast path that skips
+    /// the descendants, because each edit makes this check on every ancestor of the edited field.
     pub(super) fn allows_shape(&self, shape: Shape) -> bool {
         let is_map_or_unset = self
             .latest_item()
@@ -316,9 +317,10 @@ impl Field {
     }
 
     /// Builds the causal context (the set of seen writes) to return to a client. It is
-    /// `full_context`, restricted to the actors that wrote this field's values and set elements.
-    /// Actors that only wrote totals are omitted: a counter retains the totals of many former
-    /// actors, which would make the context too long.
+    /// `full_context`, restricted to the actors that wrote a value or a set element in this field
+    /// or its descendants. Actors that only wrote totals are omitted: a counter retains the totals
+    /// of many former actors, which would make the context too long. Returns an empty context if
+    /// more than `CONTEXT_ACTORS_MAX` actors remain.
     pub(super) fn client_context(&self, full_context: &Context) -> Context {
         let mut context = Context::new();
         self.visit_items(&mut |item| {

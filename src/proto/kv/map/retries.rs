@@ -36,8 +36,8 @@ pub(super) fn request_id(op_id: OpId, request_digest: u64) -> u64 {
 }
 
 /// Builds a flag that tells a merge whether to reconcile the copies of an operation. The flag is
-/// stored in [`DedupRecord::client_context`], for which maps have no other use. A non-empty context
-/// means "reconcile".
+/// encoded as a `Context`, so that it fits into [`DedupRecord::client_context`]. Maps do not store
+/// a real context in that field. A non-empty context means "reconcile".
 ///
 /// The flag is set only if the cluster's data format level is at least 4. Below that level, a peer
 /// may run release 0.5.0, which does not reconcile copies. All replicas must merge in the same way.
@@ -92,10 +92,10 @@ pub(super) struct MergeSide<'s> {
 }
 
 impl MergeSide<'_> {
-    /// Whether this side has removed `item`, which the other side holds. That is the case if this
-    /// side has seen the item but no longer holds it. For a value or a set element, it is enough
-    /// that this side has removed a copy of the item. `held_items` are this side's items of the
-    /// same field.
+    /// Whether this side has removed `item`, which the other side holds. `held_items` are this
+    /// side's items of the same field. An item is removed if this side has seen its dot but no
+    /// longer holds it. A value or a set element also counts as removed if this side has removed
+    /// its copy from another attempt of the same request.
     pub(super) fn has_removed(self, item: &Item, held_items: &[Item]) -> bool {
         if Mutant::MergeRevivesAnItem.is_on() || held_items.binary_search(item).is_ok() {
             return false;
@@ -189,9 +189,10 @@ impl Field {
         excess
     }
 
-    /// Returns the first id from `request_id` upwards that no note uses. An earlier request with
-    /// the same idempotency key and body may still have notes. The new request must not count as a
-    /// copy of it.
+    /// Returns the first id from `request_id` upwards that no note uses. An idempotency key can be
+    /// reused after it expires, while notes of the earlier request still exist. If the body is the
+    /// same too, both requests derive the same id. The new request would then wrongly count as a
+    /// copy.
     pub(super) fn unused_request_id(&self, mut request_id: u64) -> u64 {
         while self
             .items

@@ -171,10 +171,12 @@ fn choose_stamp(old: &Object, update: &Update, new_version: NewVersion) -> Stamp
     }
 }
 
-/// Reissues ("remints") an `lww` write as a new version with a new dot. The new timestamp exceeds
-/// both `stamp_to_beat` and the timestamp of the stored version. A later write may already have
-/// replaced this write in `old`. This write then wins over that later write. That is correct: this
-/// write has not been acknowledged yet, so the two are concurrent.
+/// Reissues ("remints") the `lww` write `update` as a new version with a new dot. The new timestamp
+/// exceeds both `stamp_to_beat` and the timestamp of the stored version.
+///
+/// Another write may have replaced the first version of `update` in `old`. The reissued version
+/// then overwrites that other write. This is correct because `update` has not been acknowledged
+/// yet: the two writes are concurrent, so either may win.
 pub fn remint(
     old: &Object,
     update: &Update,
@@ -340,9 +342,9 @@ pub fn new_sibling(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibl
 }
 
 /// The context to return to the writer. If the writer has seen every remaining sibling, this is
-/// `full_context`. Otherwise the context must not cover the unseen siblings, or the writer's next
-/// write would replace them. It then consists of the version vector in `read_context`, plus the
-/// dots of this write and of the siblings that the writer has read.
+/// `full_context`. If some siblings are unseen, the result must not cover them, or the writer's
+/// next write would replace them. The result is then the version vector of `read_context`, plus the
+/// dots of the seen siblings, including the new one.
 fn context_for_client(
     siblings: &[Sibling],
     full_context: &Context,

@@ -86,10 +86,11 @@ fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
     let is_dropped = |dot: &&Dot| side.context.covers(**dot) && !side.has_sibling(**dot);
     let holds_a_copy = dots.iter().any(|dot| side.has_sibling(*dot));
     let has_dedup_record = |dot: &Dot| side.dedup_records.iter().any(|record| record.dot == *dot);
-    // `side` may hold one copy but have dropped another. If `side` has a deduplication record for
-    // the dropped copy, an earlier merge merely dropped that copy as a duplicate. If `side` has a
-    // record only for another copy, then a client read the dropped copy on a different replica and
-    // overwrote it. In that case, all copies count as replaced.
+    // `side` may hold one copy but have dropped another, for one of two reasons:
+    // - An earlier merge dropped the copy as a duplicate. `side` then has a deduplication record
+    //   for the dropped copy, and the value is not replaced.
+    // - A client read the copy on a different replica and overwrote it. `side` then has a record
+    //   only for another copy, and all copies count as replaced.
     let is_replaced_elsewhere =
         |dot: &&Dot| is_dropped(dot) && !has_dedup_record(dot) && dots.iter().any(has_dedup_record);
     if holds_a_copy {

@@ -9,9 +9,10 @@ use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Content, Object, Sibling, Stamp};
 
 /// Builds an object with one sibling (concurrent value) for each `Put` in `puts`. In a `map`
-/// bucket, the value becomes the key's mergeable JSON record, and must be a valid JSON object. This
-/// function numbers the writes of `actor` from 1. So `actor` must never write to the key again, or
-/// it could reuse a write id.
+/// bucket, the value must be a JSON object, and becomes the key's mergeable record.
+///
+/// The siblings get the write ids (dots) 1, 2, … of `actor`. So `actor` must never write to the key
+/// again, because it could reuse one of those ids.
 pub fn build_object(
     kind: Kind,
     puts: &[Action],

@@ -9,11 +9,13 @@
 //!    no later read can miss it. An unsettled value is first written back to the owners that lack
 //!    it. If the write-back times out, the read fails.
 //!
-//! So a value that was read once cannot vanish, even while the key moves to new owners. During such
-//! a move, the old and the new owners each have a quorum rule. A value is settled when W owners of
-//! every rule hold it, just like an acknowledged write. Every later read then contacts at least one
-//! holder, and so does every new owner that copies the key. If R is less than W, R holders suffice.
-//! That keeps reads cheap, but an unacknowledged value may then vanish after it was read.
+//! A value is settled when W owners hold it, just like an acknowledged write. While the key moves
+//! to new owners, the old and the new owners each have a quorum rule, and W owners of each rule
+//! must hold the value. Every later read then contacts at least one holder, and so does every new
+//! owner that copies the key. So a value that was read once cannot vanish.
+//!
+//! If R is less than W, a value counts as settled with only R holders. That keeps reads cheap, but
+//! an unacknowledged value may then vanish after it was read.
 //!
 //! After the answer, the read stays open for a while and updates outdated owners (read repair).
 //! With [`Fanout::Quorum`], the read contacts only R owners, unless they disagree or respond too
@@ -156,8 +158,8 @@ pub struct Read {
 }
 
 impl Read {
-    /// Starts a read, which contacts the owners of `read_rule` in order. `settle_rules` are the
-    /// key's write rules, but each needs only min(R, W) owners.
+    /// Starts a read, which contacts the owners of `read_rule` in order. For `settle_rules`, pass
+    /// the key's write quorum rules, each with its `needed_count` set to min(R, W).
     pub fn new(
         kind: Kind,
         read_rule: Quorum,
@@ -257,8 +259,8 @@ impl Read {
                 self.merge_object(object);
                 OwnerState::Object(context)
             }
-            // Ignore an acknowledgement of an earlier round, because the merged object has changed
-            // since.
+            // Ignore the acknowledgement of an earlier write-back, which carried an older version
+            // of the merged object.
             Input::WriteBackStored { round } if round != self.round => return,
             Input::WriteBackStored { .. } => OwnerState::Object(
                 self.owners

@@ -42,17 +42,17 @@ const HINT_AFTER_MS: u64 = 1_000;
 /// sends the newer configuration. So this time must be longer than a leader election.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
-/// The quorum read that precedes an `lww` write if several owners may apply that write. This is the
-/// case for a forwarded write, and for a write with an idempotency key.
+/// The quorum read that precedes an `lww` write that several owners may apply: a forwarded write,
+/// or a write with an idempotency key.
 ///
 /// Each owner that applies such a write creates its own *copy*. One copy may be acknowledged while
 /// another copy is delayed. The delayed copy must not replace writes that follow the
 /// acknowledgement.
 ///
-/// So an owner creates a copy only if this read found no other copy. The read would have found an
-/// acknowledged copy, so it must have begun before any acknowledgement. The copy's timestamp is the
-/// read's start time, raised just enough to beat the version that the read found. The copy is never
-/// reminted.
+/// So an owner creates a copy only if this read found no other copy. A quorum read sees every write
+/// that was acknowledged before the read began. Hence no copy had been acknowledged at
+/// `started_at_ms`, and that time is safe as the new copy's timestamp. The timestamp is raised just
+/// enough to beat the version that the read found. The copy is never reminted.
 #[derive(Debug, Clone, Copy)]
 pub struct PreWriteRead {
     /// When the read began, by the wall clock that the cluster's nodes share.
@@ -60,9 +60,9 @@ pub struct PreWriteRead {
 }
 
 impl PreWriteRead {
-    /// Chooses the write's timestamp from the object that the read found. Returns `None` unless the
-    /// bucket is `lww`. Also returns `None` with weak quorums, under which a read can miss an
-    /// acknowledged write.
+    /// Returns the write's timestamp: the read's start time, raised above the timestamp of
+    /// `stored_object` if necessary. Returns `None` unless the bucket is `lww`. Also returns `None`
+    /// with weak quorums, under which a read can miss an acknowledged write.
     pub fn write_stamp(
         self,
         kind: Kind,
@@ -128,9 +128,9 @@ pub enum Answer {
 }
 
 enum OwnerState {
-    /// The owner holds this write or a later one.
+    /// The owner holds this write, or a write that was issued after it.
     HoldsWrite,
-    /// The owner holds a version with this timestamp, which wins over the write.
+    /// The owner holds a version with this higher timestamp. That version may be an earlier write.
     Superseded(Stamp),
     /// The owner reported an older version, so it has not merged this write yet.
     Behind,
@@ -270,8 +270,8 @@ impl Write {
         // The response counts as an acknowledgement if the owner's winner is a later write. That is
         // certain in two cases:
         // - This node created the winner after this write.
-        // - This write was reminted, so it beats all earlier acknowledged writes, yet the winner
-        //   has a higher timestamp.
+        // - The winner beats this write even after a remint. No earlier acknowledged write can
+        //   do that.
         let is_later_local_write =
             winner_dot.actor == dot.actor && winner_dot.counter > dot.counter;
         let is_later_write =
@@ -367,8 +367,8 @@ impl Write {
         self.send(now_ms);
     }
 
-    /// Restarts under the rules of a newer epoch. Only this node's acknowledgement still counts,
-    /// because the new epoch may mean that another owner has lost its disk, and the write with it.
+    /// Restarts under the rules of a newer epoch, and discards the other owners' acknowledgements.
+    /// The epoch may have changed because one of those owners lost its disk, and so lost the write.
     ///
     /// `object` must be the current local object. An object from an earlier epoch may contain
     /// deleted values whose tombstones have since been purged (`proto::cluster::purge`).

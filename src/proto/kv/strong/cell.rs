@@ -161,7 +161,7 @@ pub fn settled_ballot(object: Option<&Object>) -> Option<Ballot> {
     (promised == accepted).then_some(accepted)
 }
 
-/// Wraps a value in an ordinary object, the form that eventually consistent buckets store. The
+/// Wraps a value in an object without ballots, as eventually consistent buckets store it. The
 /// object's context contains only the value's dot.
 pub fn value_to_object(value: Sibling) -> Object {
     Object {
@@ -178,8 +178,9 @@ pub fn value_to_object(value: Sibling) -> Object {
 /// conditional write is not reported as a change. For a deletion, the context holds the deletion's
 /// dot, which distinguishes it from earlier deletions.
 pub fn watch_context(object: &Object) -> Option<Context> {
-    // Without a value, the last deduplication record belongs to the deletion. Trimming the outbox
-    // adds no record, so a watch does not report the deletion twice.
+    // If the cell has no value, its last deduplication record is that of the deletion. Removing
+    // logged versions from the outbox adds no record. So the context stays the same, and a watch
+    // does not report the deletion twice.
     value(object)
         .map(|value| value.dot)
         .or(object.dedup_records.last().map(|record| record.dot))

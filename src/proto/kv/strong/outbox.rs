@@ -70,8 +70,8 @@ impl Outbox {
         )
     }
 
-    /// Converts the versions to their stored form. `value_dot` identifies the cell's current value,
-    /// whose body is not stored a second time.
+    /// Converts the versions to their stored form. `value_dot` identifies the cell's current value.
+    /// That version is stored without its body, because the cell already holds the body.
     pub(super) fn into_stored(self, value_dot: Option<Dot>) -> impl Iterator<Item = Sibling> {
         self.0.into_iter().map(move |version| {
             let content = if Some(version.dot) == value_dot {
@@ -99,9 +99,9 @@ impl Outbox {
         self.0.len() >= VERSIONS_MAX || total_bytes > VALUE_BYTES_MAX
     }
 
-    /// Removes the logged versions. `newest_sink` is the newest sink that the proposer knows now.
-    /// The trim is ignored if that sink is newer than `trim.newest_sink`, because the versions were
-    /// logged before the new sink was known, and may not reach it.
+    /// Removes the logged versions, unless the bucket has gained a sink since they were logged.
+    /// Such a sink may not receive the earlier log entries. `newest_sink` is the newest sink that
+    /// the proposer knows now.
     pub(crate) fn trim(&mut self, trim: &Trim, newest_sink: Option<SinkId>) {
         if trim.newest_sink >= newest_sink {
             self.0.retain(|version| {

@@ -19,7 +19,7 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 
-/// The bytes that one step of a collection processes, called a *page*. Pages are small, because
+/// The size of a *page*: the data that one step of a collection processes. Pages are small, because
 /// other writes to the index must wait while a step appends its objects to a chunk file.
 const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 /// The fixed cost of visiting a key, in bytes, as counted towards [`PAGE_BYTES`].
@@ -83,8 +83,8 @@ pub(crate) enum CollectionStep {
     /// The caller must pass these moves to [`ChunkedIndex::relocate`] before the next step, or drop
     /// the collection.
     Moves(Vec<ObjectMove>),
-    /// The collection is complete. The files that it has emptied are deleted only at the next
-    /// checkpoint.
+    /// The collection is complete. `needs_checkpoint` is true if it has emptied any files. They are
+    /// deleted only at the next checkpoint, which flushes the new pointers to a table.
     Ended { needs_checkpoint: bool },
 }
 

@@ -293,8 +293,9 @@ impl Appender {
         let end_offset = pointer.offset + pointer.object_bytes();
         file.size_bytes.store(end_offset, Ordering::Release);
 
-        // Once a range of `WRITEBACK_BYTES` is full, ask the kernel to start writing it to disk. On
-        // dirty pages, `DontNeed` starts the writeback and does not evict them.
+        // Each time the file grows past a multiple of `WRITEBACK_BYTES`, ask the kernel to start
+        // writing the completed range to disk. For dirty pages, `DontNeed` starts the writeback and
+        // leaves them in the cache.
         let range_start = pointer.offset / WRITEBACK_BYTES * WRITEBACK_BYTES;
         if end_offset >= range_start + WRITEBACK_BYTES {
             let _best_effort = fadvise(

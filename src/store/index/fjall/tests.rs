@@ -172,8 +172,8 @@ fn a_manifest_with_any_bit_flipped_is_refused() {
     }
     for byte_index in 0..current_file.len() {
         // Bytes 8 to 23 of the file `current` are the manifest's checksum. One flipped bit there is
-        // tolerated: the manifest must be intact, because damage to it would change many bits of
-        // its hash.
+        // tolerated. Damage to the manifest itself would change many bits of its hash, so a one-bit
+        // mismatch shows that only the stored checksum is damaged.
         let is_checksum_byte = (8..24).contains(&byte_index);
         assert!(
             (0..8)

@@ -101,8 +101,8 @@ struct Simulation {
     has_unsynced_group: bool,
     random: XorShift,
     coverage: CrashCoverage,
-    /// The number of disk images generated so far. By default only a sample is checked;
-    /// `tests/run --long unit` checks all of them.
+    /// The number of disk images generated so far. By default only a sample of them is checked. The
+    /// command `tests/run --long unit` checks them all.
     generated_image_count: usize,
     checked_image_count: usize,
     /// The ordinal number of each sync that made a group durable, as counted by

@@ -160,8 +160,9 @@ impl TestJournal {
         let last_group_offset = self.used_bytes(&last_segment)
             - format::group_bytes(body_bytes(self.groups.last().unwrap()));
         for (name, len) in self.files() {
-            // Headers are 8-byte aligned. The stride is odd, so it lands on different offsets in
-            // different headers, and eventually hits every header field.
+            // A short test run checks only every 23rd byte. Headers are 8-byte aligned and 23 is
+            // odd, so the checked bytes fall on different fields in different headers, and cover
+            // every field.
             for offset in (0..len).step_by(rounds(23, 1)) {
                 let bit_indexes = if offset % 16 == 0 {
                     0..8

@@ -27,8 +27,8 @@ use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::alarm::detect::sync_bucket;
 
 /// The longest time that the writer delays a group to gather more records. A larger group amortizes
-/// the sync. In a measurement with groups of 20 or more records, a record's share of the sync cost
-/// less than handling its request.
+/// the sync. In a measurement with 20 or more records per group, the sync cost less per record than
+/// handling the record's request did.
 const GATHER_DELAY_MAX: Duration = Duration::from_micros(1500);
 
 /// At or above this write rate, new segments are zeroed in larger pieces ([`FillMethod::Folios`]).
@@ -237,9 +237,9 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
         }
     }
 
-    /// Waits for the segment thread if a group body of `body_len` bytes does not fit in the current
-    /// segment. The two threads must not create the same segment, or each would remove the other's
-    /// file.
+    /// If a group body of `body_len` bytes needs the next segment, waits until the segment thread
+    /// has finished creating it. Without the wait, the writer would create the same segment
+    /// concurrently, and each thread would remove the other's file.
     fn wait_for_next_segment(&mut self, body_len: usize) {
         if !self.log.fits_current_segment(body_len)
             && let Some(segment) = self.wait_for_prepared_segment()
@@ -502,8 +502,9 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
     }
 }
 
-/// Estimates the number of concurrent callers. With each group, the estimate decays by an eighth,
-/// rounded up. After a burst, a single caller therefore soon commits without a delay.
+/// Estimates the number of concurrent callers. The estimate rises to `observed_callers` at once,
+/// but falls by at most an eighth per group. The eighth is rounded up, so after a burst the
+/// estimate soon returns to 1, and a single caller commits without a delay.
 pub(in crate::journal) fn estimate_callers(
     previous_estimate: usize,
     observed_callers: usize,

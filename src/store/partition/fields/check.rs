@@ -1,11 +1,12 @@
 //! Part of the scrub (the daily data check): verifies that every object has its rows in the
 //! secondary indexes on JSON fields. Queries, job queues and timers all find their objects through
 //! these rows, so a missing row hides a value, a job or a timer. A surplus row is harmless, because
-//! every reader of a row also reads the object.
+//! a reader checks each row against its object.
 //!
-//! The scrub reads a snapshot. If an object has changed since, its row may wrongly appear to be
-//! missing. So the indexer, which writes the rows, rechecks every key whose row seems to be
-//! missing. The indexer runs on the thread that applies writes, so it cannot race with them.
+//! The scrub reads objects from a snapshot, but looks up their rows in the live index. If an object
+//! has changed since the snapshot, its rows may wrongly appear to be missing. So this check only
+//! collects suspect keys, and the indexer (which writes the rows) rechecks them. The recheck cannot
+//! race with writes, because the indexer runs on the thread that applies them.
 
 use ringfort_base::id::PartitionId;
 use ringfort_proto::kv::index;

@@ -154,8 +154,8 @@ impl Indexer {
         self.dir.as_deref().map_or(Ok(()), remove_tree)
     }
 
-    /// Discards the tree if `result` is an error, because a failure of the field indexes must not
-    /// stop the main index.
+    /// If `result` is an error, discards the tree and schedules a rebuild. The error is not
+    /// returned, because a failure of the field indexes must not stop the main index.
     fn discard_on_error(&mut self, result: Result<(), IndexError>) -> Result<(), IndexError> {
         let Err(error) = result else { return Ok(()) };
         tracing::warn!(%error, "the indexes on fields cannot be written; they are built again");
@@ -197,9 +197,9 @@ impl Indexer {
         })
     }
 
-    /// Updates the rows for changes that `main_index` is about to receive. Their keys must be
-    /// distinct. The rows are written in steps to bound memory use. `on_progress` is called after
-    /// each step.
+    /// Updates the rows for `changes`, which `main_index` has not applied yet. No two changes may
+    /// have the same key. The rows are written in steps to bound memory use. `on_progress` is
+    /// called after each step.
     pub(crate) fn apply_changes(
         &mut self,
         main_index: &impl Index,
@@ -333,9 +333,9 @@ impl Indexer {
         if has_disk_space { self.retry_at } else { None }
     }
 
-    /// Runs one bounded step. The highest priority goes to rechecking keys for which the scrub (the
-    /// daily data check) found a missing row. Next come configuration changes, then builds, and
-    /// last the sweep.
+    /// Runs one bounded step. In order of priority, a step rechecks the keys that the scrub (the
+    /// daily data check) suspects of missing a row, replaces a damaged tree, applies a new
+    /// configuration, retries failed work, builds an index, or sweeps.
     pub(crate) fn step(&mut self, main_index: &impl Index) -> Result<(), IndexError> {
         let keys_to_recheck = std::mem::take(&mut *self.shared.keys_to_recheck.lock());
         if !keys_to_recheck.is_empty() {

@@ -61,9 +61,9 @@ impl DueChanges {
         } else if let Some(row) = new_row
             && row.due_second <= row.section.last_due_second(WallTime::now().as_millis())
         {
-            // The row is unchanged and already due. A purge of the key may have been under way, and
-            // this write may have aborted it. Add the row again, so that the next purge sweep goes
-            // back to this row and retries.
+            // The row is unchanged and already due. This write may have aborted a purge of the key,
+            // and the purge sweep may have moved past the row. Adding the row again reports its due
+            // time through `take_earliest_added`, so that the next sweep goes back and retries.
             self.0.push((row, true));
         }
     }
@@ -317,9 +317,9 @@ impl DueIndex {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Returns up to `limit` rows that are due by `until_second`, starting at `from` and staying in
-    /// its partition and section. One extra row is appended if the section has more: the first row
-    /// that is not due or exceeds `limit`.
+    /// Returns up to `limit` rows that are due by `until_second`. The scan starts at `from`, and
+    /// stays within the partition and section of `from`. If the section has further rows, the first
+    /// of them is returned too, even if it is not due.
     pub fn due_rows(
         &self,
         from: &DueRow,
@@ -334,9 +334,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(rows?)
     }
 
-    /// Returns the object that `row` refers to, or `None` if the object no longer matches the row.
-    /// If the object in the main index does not match either, the row is stale and is deleted. A
-    /// stale row can remain after the disk has lost the object.
+    /// Returns the newest durable version of the object that `row` refers to, or `None` if that
+    /// version does not match the row. The main index may still hold an older version. If that
+    /// version does not match either, the row is stale and is deleted. A stale row can remain after
+    /// the disk has lost the object.
     pub fn due_object(&self, row: &DueRow) -> Result<Option<Arc<Object>>, StoreError> {
         let matches_row = |eligibility: Option<PurgeEligibility>| {
             eligibility.is_some_and(|eligibility| DueRow::new(&row.key, eligibility) == *row)

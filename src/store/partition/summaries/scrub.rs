@@ -7,8 +7,9 @@
 //! unverified until it has been narrowed. Finally, the scrub checks that the field (secondary)
 //! indexes have the rows for each object.
 //!
-//! A write to a key that was already scanned is applied to the partial summary. The scrub therefore
-//! holds no snapshot between pages, and can resume after a restart.
+//! Writes continue during the scrub. If the scrub has already passed a written key, the write is
+//! also applied to the partly recomputed summary. The scrub therefore needs no snapshot between
+//! pages, and can resume after a restart.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -328,9 +329,11 @@ impl<I: Index> Shared<I> {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Scrubs the next page of a partition, and returns the outcome and the bytes read. An
-    /// unfinished scan of another partition is dropped. Damaged objects are repaired or recorded as
-    /// gaps. A damaged LSM table is an error. Only one thread may call this.
+    /// Scrubs the next page of a partition, and returns the outcome and the bytes read. Drops any
+    /// unfinished scan of another partition. Only one thread may call this.
+    ///
+    /// Damaged objects are repaired or recorded as gaps. If an LSM table is damaged, the call
+    /// fails.
     pub fn scrub_page(
         &self,
         partition: PartitionId,

@@ -10,8 +10,8 @@ const YEAR_RANGE: std::ops::RangeInclusive<i64> = 1900..=2100;
 /// A row of consecutive numbers (1, 2, 3, …) counts as a header if it has at least this many
 /// numbers. For years, two are enough.
 const CONSECUTIVE_NUMBERS_MIN: usize = 5;
-/// A field of the first row counts as a value, not a column name, if the rows below repeat it at
-/// least this often in the same column. A country code is an example.
+/// If a field of the first row recurs at least this often in its column, it counts as a value and
+/// not as a column name. An example is `DE` at the top of a column of country codes.
 const RECURRENCES_MIN: usize = 2;
 /// The minimum length of a hexadecimal id. Such ids mix digits and letters at random, so
 /// [`value_pattern`] treats their letters as digits.

@@ -118,7 +118,8 @@ impl FlowNetwork {
         true
     }
 
-    /// Returns a shortest path from the source to the sink that has remaining capacity. The edges
+    /// Returns a cheapest path from the source to the sink that has remaining capacity. After
+    /// `update_potentials`, these are the paths whose edges all have a reduced cost of 0. The edges
     /// are in reverse order, starting at the sink.
     fn shortest_path(&self, source: usize, sink: usize, potentials: &[i64]) -> Option<Vec<usize>> {
         let mut incoming_edges = vec![None; self.outgoing_edges.len()];

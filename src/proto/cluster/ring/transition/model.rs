@@ -1,6 +1,6 @@
 //! Runs random histories of one partition against a model of its nodes. A history contains changes
-//! of owners (transitions), and changes of a bucket's replica count N and quorum sizes R and W. Its
-//! faults are stale coordinators, delayed messages, data loss and dead nodes.
+//! of owners (transitions), and changes of a bucket's replica count N and quorum sizes R and W. The
+//! injected faults are stale request coordinators, delayed messages, data loss and dead nodes.
 //!
 //! The test checks two properties. A read must find every write that was acknowledged (acked)
 //! before the read began. Once the faults stop, every transition must end.
@@ -337,8 +337,8 @@ impl World {
             let source = source_nodes[index];
             let stored_writes = self.nodes[&source_nodes[index]].stored_writes.clone();
             let source_control = self.control_log[self.nodes[&source].log_index].clone();
-            // A source skips buckets that its control state does not contain yet. That is safe,
-            // because other nodes also hold all of the source's data for those buckets.
+            // A source does not send a bucket that is missing from its own control state. That is
+            // safe, because other nodes also hold all of the source's data for such a bucket.
             let replication_of =
                 |bucket_index: usize| source_control.buckets.get(bucket_index).copied();
             let is_sent = |bucket_index: usize| {
@@ -371,10 +371,10 @@ impl World {
         if !is_refilling {
             merged_sources.insert(node);
         }
-        // A refill cannot meet the requirement of a bucket with W = 1, because the wiped node could
-        // have held the only copy of an acked write. But `maybe_wipe` skips such nodes, so the
-        // bucket was created after the wipe and nothing was lost. The model acts as an operator who
-        // knows this, and ends the refill once all other owners are merged.
+        // End a refill once all other owners are merged, as an operator could. Otherwise a bucket
+        // with W = 1 would block it forever, because the wiped node might have held the only copy
+        // of an acked write. No write is really lost: `maybe_wipe` never wipes an owner of such a
+        // bucket, so the bucket was created after the wipe.
         let ControlState { layout, buckets } = &self.control_log[log_index];
         let mut all_owners = buckets.iter().flat_map(|replication| {
             layout

@@ -323,8 +323,8 @@ fn an_owner_that_is_unsynced_after_the_transition_needs_one_synced_source() {
     report_synced(&mut layout, &[1, 2], &default_buckets);
     report_adopted(&mut layout, &[1], &default_buckets);
     assert_eq!(phase(&layout), "Rest");
-    // Node 3's merges during the transition no longer count. Their sources belonged to the old
-    // list, and the sources now belong to the new list.
+    // Node 3's merges during the transition no longer count, because `source_list_id` has changed
+    // from the old list to the new list.
     let sources_at_rest = layout
         .assignment(PARTITION)
         .sources(NodeId(3), &default_buckets);
@@ -664,8 +664,8 @@ fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
         .commit_plan(plan_with_owners(&layout, &[4, 5, 6, 7]), &default_buckets)
         .unwrap();
     layout.accept_loss(&gone_nodes, &default_buckets);
-    // The bucket's three next owners become its current owners. An acked write may be on any two of
-    // them, and after an accepted loss every quorum needs all three.
+    // The bucket's three next owners become its current owners. After an accepted loss, every
+    // quorum needs all three, because an acked write may be on any two of them.
     assert_eq!(
         (
             phase(&layout),
