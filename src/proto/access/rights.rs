@@ -216,6 +216,8 @@ impl From<Vec<Scope>> for Rights {
 /// compatible, the variants before `Area` have the same numbers as in `Scope`. An older release
 /// fails to decode a token that has areas. That is intended: ignoring the areas would grant access
 /// to all data.
+///
+/// Backups store rights as JSON, so the names of the variants are a format too.
 #[derive(Serialize, Deserialize)]
 enum Right {
     DeviceRead,
@@ -226,6 +228,7 @@ enum Right {
     Admin,
     DataRead,
     /// An area to which the token is limited.
+    #[serde(rename = "Only")]
     Area(Area),
     Routes,
     App,
@@ -435,5 +438,17 @@ mod tests {
             postcard::from_bytes::<Vec<ScopeBeforeAreas>>(&stored).is_err(),
             "who knows no areas does not leave them out"
         );
+    }
+
+    #[test]
+    fn rights_keep_the_json_that_backups_store() {
+        let stored = serde_json::json!(["DeviceWrite", { "Only": { "bucket": "readings", "prefix": "site-7/" } }]);
+        let rights = Rights {
+            scopes: vec![Scope::DeviceWrite],
+            areas: vec![area("readings/site-7/")],
+        };
+
+        assert_eq!(serde_json::to_value(&rights).unwrap(), stored);
+        assert_eq!(serde_json::from_value::<Rights>(stored).unwrap(), rights);
     }
 }
