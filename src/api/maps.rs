@@ -142,7 +142,7 @@ fn describe_patch() -> OperationSpec {
 #[derive(JsonSchema)]
 #[expect(
     dead_code,
-    reason = "`Patch::of_operations` reads this form, and names the field of each mistake"
+    reason = "`Patch::parse_operations` reads this form, and names the field of each mistake"
 )]
 struct RecordPatch(BTreeMap<String, FieldOperation>);
 
