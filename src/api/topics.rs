@@ -73,6 +73,7 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
         return Err(Problem::bad_request("bad_condition", detail));
     }
 
+    headers::reject_content_range(&parts.headers)?;
     let content_type = headers::stored_content_type(&parts.headers)?;
     let payload = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
 
