@@ -60,8 +60,8 @@ use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
 /// The timeout for each of the final writes at shutdown, so that a hung disk cannot block the
-/// shutdown. These writes save the timeline event that records the stop, and the repeat counts of
-/// the crash reports.
+/// shutdown. One write saves the stop event in the timeline (the node's event history). The other
+/// saves how often each reported crash has recurred.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping worker process waits for its blocking threads. Abandoning them is safe,
@@ -361,9 +361,8 @@ pub fn route_sets() -> Vec<RouteSet> {
 /// Returns the token for joining a cluster. It comes from the arguments, or else from a file that
 /// the installer leaves in the data directory.
 ///
-/// Once the node has joined, a missing token file is not an error. The file may have been deleted
-/// while the arguments still name it, because the supervisor reuses the arguments whenever it
-/// restarts the worker process.
+/// Once the node has joined, a missing token file is not an error. The supervisor restarts the
+/// worker process with the original arguments, so they may name a file that was deleted since.
 fn join_token(run_args: &NodeArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
     let token_file = config.data_dir().join(JOIN_TOKEN_FILE);
     let run_args = match &run_args.join {
@@ -496,9 +495,8 @@ async fn serve(
     };
 
     supervisor::service::notify_ready();
-    // Log the claim code, with which the operator creates the first user. Skip this under
-    // `ringfort dev`, which creates that user itself. That command is recognized by the variable
-    // `DIE_WITH_ENV_VAR`, which it sets.
+    // Log the claim code, with which the operator creates the first user. `ringfort dev` creates
+    // that user itself and needs no code. It sets `DIE_WITH_ENV_VAR`, so check for that variable.
     if std::env::var_os(supervisor::DIE_WITH_ENV_VAR).is_none() {
         node.access.log_claim_code();
     }

@@ -173,8 +173,8 @@ fn length_prefixed_pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Feeds length-prefixed gossip messages to the membership state machine. The first byte of each
 /// message selects the sender and how far the clock advances. The remaining bytes are delivered
-/// twice: with a valid header, and without one. The number of outgoing messages must stay bounded,
-/// and the next timeout must be in the future.
+/// twice: with a prepended header (version and cluster id), and unchanged. The number of outgoing
+/// messages must stay bounded, and the next timeout must be in the future.
 pub fn member_message(bytes: &[u8]) {
     let membership_config = MembershipConfig {
         cluster: ClusterId(0),
@@ -271,7 +271,7 @@ pub fn documents(bytes: &[u8]) {
     }
 }
 
-/// Treats each line as a write to one record, which is a JSON object stored in a `map` bucket. A
+/// Treats the lines as successive writes to the same record (a JSON object in a `map` bucket). Each
 /// line is applied as a patch if possible, or else replaces the record. Each line is also tried as
 /// a field path into the record. The record must always remain normalized JSON.
 pub fn records(bytes: &[u8]) {
@@ -444,7 +444,7 @@ pub fn frame(bytes: &[u8]) {
 
 /// Feeds the bytes to the HTTP/1 framing checker, which guards against request smuggling. The
 /// checker rejects a request by overwriting one byte of the stream. It must overwrite at most one
-/// byte, and the same number whether the bytes arrive at once or one by one.
+/// byte. Whether it does must not depend on whether the bytes arrive at once or one by one.
 pub fn framing(bytes: &[u8]) {
     let mut inspected_at_once = bytes.to_vec();
     let mut inspected_bytewise = bytes.to_vec();
@@ -465,8 +465,8 @@ pub fn framing(bytes: &[u8]) {
         count_changed_bytes(&inspected_at_once) <= 1
             && count_changed_bytes(&inspected_bytewise) <= 1
     );
-    // The checker overwrites with NUL, so overwriting a byte that was already NUL is not counted as
-    // a change. The two counts are therefore compared only for input without NULs.
+    // The checker overwrites with NUL. If the byte was already NUL, the overwrite is invisible. So
+    // compare the two counts only for input without NULs.
     assert!(
         bytes.contains(&0)
             || count_changed_bytes(&inspected_at_once) == count_changed_bytes(&inspected_bytewise)

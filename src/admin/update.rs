@@ -275,8 +275,8 @@ impl UpgradeService {
     }
 
     /// Marks a verified release as pending: its rollout waits until an operator runs
-    /// `ringfort update resume`. The pending release is recorded by submitting an audit entry.
-    /// Nothing is recorded if this release is already being rolled out.
+    /// `ringfort update resume`. Committing the audit entry is what marks the release in the
+    /// replicated state. Nothing is committed if this release is already being rolled out.
     pub async fn hold_for_confirmation(
         &self,
         caller: &Caller,
@@ -456,8 +456,8 @@ impl UpgradeService {
                 return Ok(unpack_result);
             }
 
-            // Do not overwrite the slot if the cluster would refuse to roll out this file. The
-            // current rollout or a rollback may still need the slot's content.
+            // If the cluster would refuse to roll out this file, keep the existing slot of the same
+            // version. The current rollout or a rollback may still need that slot's content.
             if let Some(file) = offered_file
                 && slot_dir.exists()
                 && let Err(refusal) = control.state().check_offer(release, file)

@@ -299,9 +299,9 @@ pub async fn run_batch(
     fleets::admit_batch(&caller, ops.len())
         .map_err(|reason| gate::device_refusal(&node, reason))?;
 
-    // The deployed JavaScript app may send a batch while it processes a queue job. In that case,
-    // add the size of the batch's writes to the job's byte count. That count is later charged to
-    // the write quota of the device that enqueued the job.
+    // If the deployed JavaScript app sends this batch while it processes a queue job, attribute the
+    // written bytes to that job. They are later charged to the write quota of the device that
+    // enqueued the job.
     if let Some(job) = parts.extensions.get::<Arc<JobRun>>() {
         let write_bytes: usize = ops
             .iter()

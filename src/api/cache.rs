@@ -171,8 +171,8 @@ async fn read(
     let result_key = path::any_bucket_and_key(uri.path())?;
     let query = parse_query(&uri)?;
     let wait = long_poll::requested_wait(&query, &headers)?;
-    // `wait` is `None` both if no wait was requested and for `?wait=0s`. Use the default only in
-    // the first case.
+    // `requested_wait` returns `None` in two cases: no wait was requested, or the request has
+    // `?wait=0s`. Use the default only in the first case.
     let wait = match wait {
         None if query.bytes("wait").is_none() => Some(WAIT_DEFAULT),
         requested_wait => requested_wait,
@@ -196,10 +196,9 @@ async fn read(
         return Ok(immediate_response);
     };
 
-    // A request from the app waits inline, with a cap so that the wait ends before the app's
-    // handler times out. Any other request holds an admission slot, one of the node's limited
-    // permits for concurrent requests. It waits through `long_poll::respond`, which releases the
-    // slot first.
+    // A request from the app waits here, for at most `APP_WAIT_MAX`, so that the app's handler does
+    // not time out. Any other request holds one of the node's limited slots for concurrent
+    // requests. Such a request waits in `long_poll::respond`, which releases the slot first.
     if caller.is_app() {
         let lookup = node
             .cache

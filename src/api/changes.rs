@@ -84,10 +84,12 @@ fn value_response(
     }
 }
 
-/// Long-polls one key for `GET /v1/kv/{bucket}/{key}`. `is_wait_required` is true if the client
-/// sent `?wait=`. It is false if the client sent only the `Prefer` header, which a server may
-/// ignore. The flag matters if the key cannot be watched, for example because too many buckets are
-/// watched already. A required wait then fails, while an optional wait is skipped.
+/// Long-polls one key for `GET /v1/kv/{bucket}/{key}`.
+///
+/// `is_wait_required` decides what happens if the key cannot be watched, for example because too
+/// many buckets are watched already. If the client sent `?wait=`, the flag is true and the request
+/// fails. If it sent only the `Prefer` header, which a server may ignore, the flag is false and the
+/// response is immediate.
 pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,

@@ -1,10 +1,12 @@
-//! `/v1/documents` serves documents. A document is a named, versioned piece of configuration. Each
-//! version takes effect at a given time. The routing table is stored as a document too, so
-//! [`crate::routing`] reuses these handlers for `/v1/routes`.
+//! `/v1/documents` serves documents. A document is a named, versioned piece of configuration. The
+//! routing table is stored as a document too, so [`crate::routing`] reuses these handlers for
+//! `/v1/routes`.
 //!
-//! A version is "staged" until it takes effect. It is then "effective" ("in force" in messages).
-//! The document history up to a certain timestamp is immutable. `/v1/seal/reset` resets that
-//! timestamp after a clock error.
+//! Each version has a start time. It is "staged" before that time, and then "effective" ("in force"
+//! in messages).
+//!
+//! The history of all documents is immutable up to a timestamp called the seal. A wrong clock can
+//! push the seal into the future. `/v1/seal/reset` moves it back to the present.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -338,10 +340,10 @@ pub(crate) async fn read_version(
     version_response(&node, &version, &headers).await
 }
 
-/// Parses the options of a write or a removal. `?from=` is the time at which the change takes
-/// effect. `If-Match` names the version that the client expects to replace, and becomes
-/// `base_version`. `If-None-Match: *` requires that no version exists, and becomes a `base_version`
-/// of 0.
+/// Parses the options of a write or a removal:
+/// - `?from=` is the time at which the change takes effect.
+/// - `If-Match` sets `base_version`, the version that the client expects to replace.
+/// - `If-None-Match: *` sets `base_version` to 0, which requires that no version exists.
 fn parse_version_options(query: &Query, headers: &HeaderMap) -> Result<VersionOptions, Problem> {
     let bad_condition = || {
         Problem::bad_request(

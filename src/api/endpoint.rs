@@ -17,8 +17,7 @@ pub(crate) struct Routes {
 pub(crate) struct Endpoint {
     pub(crate) route: Route,
     pub(crate) describe: fn() -> OperationSpec,
-    /// False for a `PUT` or `POST` route that takes no request body. The description of such a
-    /// route need not declare a body.
+    /// False if `without_body` has marked the route as taking no request body.
     takes_body: bool,
 }
 
@@ -52,7 +51,7 @@ impl Endpoint {
     }
 }
 
-/// Whether `path` is an extra route that covers the empty case of a wildcard route. axum's
+/// Whether `path` is an extra route for requests in which a wildcard would be empty. axum's
 /// wildcards do not match the empty string. So `/v1/kv/{bucket}/{*key}` needs the extra route
 /// `/v1/kv/{bucket}/`, and `/app/{*path}` needs `/app/` and `/app`. The OpenAPI document omits the
 /// extra routes.

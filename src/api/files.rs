@@ -262,9 +262,9 @@ fn decode_digests<const N: usize>(base64_digests: &[String]) -> Option<Vec<[u8; 
 fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     headers::reject_content_range(headers)?;
 
-    // Reject an upload with a `Content-Encoding`. A client would decompress the file while
-    // downloading it, so byte ranges and digests would not match the bytes that the client
-    // receives.
+    // Reject an upload with a `Content-Encoding`. If the file were served with that encoding,
+    // clients would decompress it while downloading. Byte ranges and digests refer to the stored
+    // bytes, so they would not match the decompressed file.
     if comma_separated(headers, "content-encoding")
         .iter()
         .any(|coding| !coding.eq_ignore_ascii_case("identity"))
@@ -340,8 +340,8 @@ async fn upload(
     Ok((headers, Json(FileView::from_version(&file, version))).into_response())
 }
 
-/// Records the change in the audit log if the caller has operator rights. An example is a person
-/// who uploads firmware. Changes by programs and devices are too frequent to record.
+/// Records the change in the audit log if the caller has operator rights, like a person who uploads
+/// firmware. Changes by other callers, such as devices, are too frequent to record.
 async fn audit_if_by_operator(node: &Node, caller: &Caller, change: ManualEditKind, uri: &Uri) {
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::any_bucket_and_key(uri.path())

@@ -1,9 +1,10 @@
-//! The `/v1/hub` routes manage the contact with the hub, a separate cluster that the vendor of this
-//! installation runs. The local cluster periodically sends the hub a status summary (a check-in).
+//! The `/v1/hub` routes manage communication with the hub, a separate cluster run by the vendor of
+//! this installation. The local cluster periodically sends the hub a status summary (a check-in).
 //!
-//! The routes show the state of check-ins. They accept or decline the vendor's requests for a
-//! support bundle (a diagnostic archive). They also verify and install the Ringfort releases and
-//! app packages that the vendor offers.
+//! With these routes, an operator can:
+//! - see the state of check-ins, or check in at once;
+//! - accept or decline the vendor's requests for a support bundle (a diagnostic archive);
+//! - verify and install the Ringfort releases and app packages that the vendor offers.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -210,8 +211,8 @@ async fn install_offer(
     check_or_install_offer(&node, &caller, request, OfferAction::Install).await
 }
 
-/// Downloads and verifies the vendor's offer. The URL path selects its kind: `release` or `app`.
-/// Also installs the offer if `action` is `Install`.
+/// Downloads and verifies the vendor's offer, and installs it if `action` is `Install`. The URL
+/// path selects the kind of offer: `release` or `app`.
 async fn check_or_install_offer(
     node: &Node,
     caller: &Caller,

@@ -174,9 +174,9 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         (listing.rows, next)
     };
 
-    // An empty page is normal if the request has a cursor: the list has ended, or the client polls
-    // for new keys. So the metrics count such a page as `NOTHING_NEW`, and only an empty first page
-    // as `EMPTY`.
+    // Choose how the metrics count an empty page. After a cursor, an empty page is normal: the list
+    // has ended, or the client is polling for new keys. It counts as `NOTHING_NEW`. An empty first
+    // page counts as `EMPTY`.
     let has_cursor = ["after", "after_b64"]
         .iter()
         .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));

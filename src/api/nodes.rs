@@ -49,8 +49,8 @@ pub struct Nodes {
     pub nodes: Vec<DeviceNode>,
 }
 
-/// Lists the nodes for the calling device. The order of the nodes differs by device, so the
-/// response is marked `private` to keep it out of shared caches.
+/// Lists the nodes for the calling device. Each device gets its own order, so the response is
+/// marked `private` to keep it out of shared caches.
 pub async fn list_nodes(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,

@@ -1,5 +1,6 @@
-//! `/v1/presence` tracks which clients, typically devices, are online. Each client is identified by
-//! an id. An id stays present until it is removed, or until its TTL expires without a renewal.
+//! `/v1/presence` tracks which clients, typically devices, are online ("present"). A client marks
+//! its id as present, and renews that mark periodically. The id stays present until it is marked
+//! absent, or until its TTL expires without a renewal.
 
 use axum::body::Body;
 use axum::extract::State;

@@ -5,8 +5,8 @@
 //! worker sends the receipt back when it reports the result.
 //!
 //! A group is a sequence of jobs that run in order. An access token can be limited to some groups.
-//! The access middleware cannot enforce that limit, because it does not know the request's group,
-//! which is in the query or in the receipt. Each handler therefore checks the group itself.
+//! A request names its group in the query or in the receipt, and the access middleware does not
+//! look for it there. Each handler therefore enforces that limit itself.
 
 pub mod orders;
 
@@ -183,7 +183,7 @@ const TAKE_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-/// The optional part of a worker's report that asks to lease another job in the same request.
+/// A request to lease another job. A worker can include it in its report on the previous job.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "an object such as {}")]
 pub struct NextJob {
@@ -408,8 +408,8 @@ async fn put_job(
             .await?;
     }
 
-    // The deployed JavaScript app may send this request while it runs another job. The request then
-    // has a `JobRun` extension with the state of that running job.
+    // If the JavaScript app deployed on the cluster sends this request while it runs another job,
+    // the `JobRun` extension holds the state of that running job.
     let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
     let response = node
         .queues
@@ -463,8 +463,8 @@ async fn take_jobs(
 
     let queue = authorize_worker(&node, &caller, &queue_name, options.group.as_deref()).await?;
 
-    // Reject any request body except `{}`. If the body were ignored, a client that sent `group` in
-    // the body would receive jobs of other groups.
+    // Options belong in the query, so accept only an empty body or `{}`. If the body were ignored,
+    // a client that sent `group` there would receive jobs of other groups.
     if !body::read_small(body, 16)
         .await
         .is_ok_and(|bytes| matches!(bytes.trim_ascii(), b"" | b"{}"))

@@ -9,9 +9,8 @@ use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_http::range::{self, RequestedRange};
 use ringfort_proto::kv::object::Sibling;
 
-/// A response has the header `Accept-Ranges` only if the value has at least this size. A smaller
-/// value fits into one packet, so range requests would save nothing, and the header would be wasted
-/// bytes.
+/// The minimum size of a value whose response has the header `Accept-Ranges`. A smaller value fits
+/// into one packet, so range requests would save nothing, and the header would waste bytes.
 const ACCEPT_RANGES_BYTES_MIN: u64 = 1024;
 
 /// Reduces the response for a value to the requested byte range, if the request has one.

@@ -1,10 +1,10 @@
-//! `/v1/register` serves registers. A register is a bucket of locks. Each lock is identified by an
-//! id, such as a device id. It has at most one holder at a time, and stores a state that only the
-//! holder may save.
+//! `/v1/register` serves named locks. A bucket of such locks is called a register. A lock's name is
+//! its id, for example a device id. Each lock has at most one holder, and stores a value (its
+//! state) that only the holder may save.
 //!
-//! A holder is an external process (a program). It acquires the lock (`take_id`) and receives a
-//! fencing token (`fence`), which it must send with each save. A save with a stale fencing token is
-//! refused. The refused state is stored separately, so that an operator can inspect it.
+//! An external process (a program) acquires a lock with `take_id`. It receives a fencing token
+//! (`fence`), which it must send with each save. A save with a stale token is refused. Its payload
+//! is kept separately as a "refused state", so that an operator can inspect it.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -232,8 +232,8 @@ fn parse_fencing_token(headers: &HeaderMap) -> Result<u64, Problem> {
     }
 }
 
-/// Builds a response whose body is an id's state, as it was saved. If the id has no state, the
-/// response has an empty body and no content type.
+/// Builds a response whose body is the saved state of a lock. If `state` is `None`, the response
+/// has an empty body and no content type.
 fn state_response(state: Option<&SavedState>, fence: u64, etag: Option<&str>) -> Response {
     let mut response = match state {
         Some(state) => {
@@ -252,7 +252,7 @@ fn state_response(state: Option<&SavedState>, fence: u64, etag: Option<&str>) ->
     response
 }
 
-/// Builds the 409 response for an id that another program holds. The header `Ringfort-Holder`
+/// Builds the 409 response for a lock that another program holds. The header `Ringfort-Holder`
 /// contains the holder's URL. For a holder without a URL, it contains the holder's name.
 fn already_held_response(id_view: IdView) -> Response {
     let detail = "another program holds this id; send the device there, or ask again when that program has fallen silent";
@@ -282,7 +282,7 @@ async fn take_id(
     let query = parameter::parse(&uri, described::TAKE_PARAMETERS)?;
     let session = ProgramSession::parse("as", query.text("as")?.unwrap_or_default())?;
 
-    // The response contains the id's state, so taking an id also requires read access.
+    // The response contains the lock's state, so acquiring a lock also requires read access.
     caller.check(Need::ReadValues)?;
     if !caller.is_allowed_on_key(Need::ReadValues, &register, &id) {
         return Err(caller
@@ -438,7 +438,7 @@ async fn list_ids(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds
     }))
 }
 
-/// Lists the refused states of one id or of the whole register, depending on the path.
+/// Lists the refused states of one lock or of the whole register, depending on the path.
 async fn list_refused_states(
     State(node): State<Node>,
     uri: Uri,

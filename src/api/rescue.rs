@@ -1,10 +1,10 @@
-//! `/v1/rescue` reports whether a node is in rescue mode. A node enters that mode if its worker
-//! process repeatedly fails to start. The node then serves no data. A small HTTP server, the rescue
-//! console, responds in its place.
+//! Serves `/v1/rescue`, and the API of a node in rescue mode.
 //!
-//! This module has the routes for both cases. On a running node, `/v1/rescue` only reports that the
-//! node is not in rescue mode. On the rescue console, it returns a full diagnosis. The rescue
-//! console also responds to health probes and to client requests.
+//! A node enters rescue mode if its worker process repeatedly fails to start. The node then serves
+//! no data, and a small HTTP server, the rescue console, responds in its place. The console's
+//! routes provide a diagnosis, crash reports, support bundles, health probes and recovery actions.
+//!
+//! On a running node, `/v1/rescue` only reports that the node is not in rescue mode.
 
 use std::sync::OnceLock;
 

@@ -1,5 +1,6 @@
-//! `/v1/routes` manages the routing table. Each rule of the table maps a path to a redirect or to a
-//! key in a bucket. The table applies only to paths that start with `/d/` (for "devices").
+//! `/v1/routes` manages the routing table, which handles requests for paths under `/d/` (for
+//! "devices"). Each rule maps a path to a redirect or to a key in a bucket. This module also serves
+//! those requests.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
@@ -274,9 +275,9 @@ async fn read_from_bucket(
         .await?
         .ok_or_else(value::no_such_key_error)?;
 
-    // Hash the bucket and the key into the ETag. A new routing table may point this path at another
-    // key, whose value could have the same plain ETag. A client would then wrongly reuse its cached
-    // copy.
+    // Include the bucket and the key in the ETag. A new routing table may point this path at
+    // another key whose `value_etag` is the same. With `value_etag` alone, a client would then
+    // wrongly reuse its cached copy.
     let value_etag = value.object.etag(value.now_ms);
     let hash = checksum::sha256_16(&[
         value_etag.as_bytes(),

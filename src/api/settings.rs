@@ -90,8 +90,8 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct SettingChanged {
     pub setting: SettingView,
-    /// Whether the change also removed the stored password for an external server. This happens
-    /// when the server's address or certificate authority changes. The password must then be set
+    /// Whether the change also removed the stored password for an external server. Changing that
+    /// server's address or certificate authority removes the password, which must then be set
     /// again.
     #[serde(rename = "dropped_password")]
     pub was_password_removed: bool,

@@ -1,6 +1,6 @@
-//! `/v1/sinks` manages sinks. A sink delivers every change in its buckets to another system, as an
-//! event. With a pull sink, that system (the consumer) fetches the events itself, in batches. A
-//! parked event is a dead letter: it is not delivered until an operator retries it.
+//! `/v1/sinks` manages sinks. A sink delivers every change in its buckets as an event to an
+//! external system, the consumer. The consumer of a pull sink fetches the events itself, in
+//! batches. A parked event is a dead letter: it is not delivered until an operator retries it.
 
 use std::time::Duration;
 
@@ -276,8 +276,8 @@ async fn read_id_list_body<T: DeserializeOwned>(
     body::from_json(&payload.bytes)
 }
 
-/// Builds the error for a request body that does not select events in exactly one way, such as by
-/// ids or by a time range. `choices` is the text that lists the allowed ways.
+/// Builds the error for a request body that has no event selection, or conflicting ones (such as
+/// both ids and a time range). `choices` lists the allowed selections for the message.
 fn invalid_selection_error(choices: &str) -> Problem {
     Problem::unprocessable(
         "bad_document",

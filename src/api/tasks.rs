@@ -192,9 +192,9 @@ pub(crate) fn program_routes() -> Routes {
                 "Send a program's heartbeat",
                 program_heartbeat,
             )
-            // Use `CheckedByHandler`, so that the access middleware admits tokens that are limited
-            // to some buckets. A program's token may be limited to one `register` bucket (a bucket
-            // of locks). To acquire a lock there, the program needs a session from this route.
+            // `CheckedByHandler` makes the access middleware admit tokens that are limited to some
+            // buckets. A program with such a token may use a `register` bucket (a bucket of locks).
+            // It can acquire a lock only with a session, which it gets from this route.
             .accessing(AccessedData::CheckedByHandler)
             .described(describe_program_heartbeat),
         ],

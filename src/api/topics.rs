@@ -77,8 +77,8 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     let content_type = headers::stored_content_type(&parts.headers)?;
     let payload = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
 
-    // If the request has an `Idempotency-Key` header, derive the value's storage key from it. A
-    // retry then writes to the same storage key, and does not append a duplicate.
+    // With an `Idempotency-Key` header, derive the suffix of the new key from that header. A retry
+    // then writes to the same key, and does not append a duplicate.
     let key_suffix = match parts
         .headers
         .get(headers::IDEMPOTENCY_KEY)

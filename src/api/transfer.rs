@@ -126,9 +126,9 @@ pub async fn import(
     }
 
     let report = pending_import.run_without_progress().await?;
-    // Respond with 207 (Multi-Status) if any row was rejected. A client can then tell a partial
-    // import from a complete one by the status. A client that checks only for 2xx still sees a
-    // success.
+    // Respond with 207 (Multi-Status) if any row was rejected. The status then distinguishes a
+    // partial import from a complete one, but is still a success for a client that checks only for
+    // 2xx.
     let status = if report.rejected == 0 {
         StatusCode::OK
     } else {

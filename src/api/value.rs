@@ -1,5 +1,5 @@
-//! Builds the HTTP response for a stored value. Concurrent writes can leave a key with several
-//! values, called siblings. The response's headers prevent browsers from executing a value.
+//! Builds the HTTP response for a stored value, with headers that prevent browsers from executing
+//! the value. Concurrent writes can leave a key with several values, called siblings.
 
 use axum::Json;
 use axum::body::Body;
@@ -27,9 +27,9 @@ pub const ORIGINAL_CONTENT_TYPE_HEADER: HeaderName =
     HeaderName::from_static("ringfort-content-type");
 /// The header with an upper bound on the staleness of the returned value.
 pub const AGE_MS_HEADER: HeaderName = HeaderName::from_static("ringfort-age-ms");
-/// The header with a value's remaining TTL. Clients that cache the value need the TTL, because they
-/// are not notified when a value expires. The TTL is a duration and not a timestamp, because the
-/// client's clock may differ from the node's.
+/// The header with a value's remaining TTL. A client that caches the value needs it, because
+/// clients are not notified of expiry. The header holds a duration instead of an expiry time,
+/// because the client's clock may differ from the node's.
 const EXPIRES_IN_MS_HEADER: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
 /// The header that lists a record's unavailable fields. These are strongly consistent fields whose
 /// read failed, so the response omits them.
@@ -251,8 +251,8 @@ pub(crate) fn is_executable(content_type: &str) -> bool {
     }
 
     // The content type may be a comma-separated list, and a browser then uses the last type. So
-    // checking only the first item is not enough. Skip later items that have no slash, because they
-    // can be pieces of a quoted parameter, as in `video/webm; codecs="vp8, vorbis"`.
+    // check the later items too. Skip those without a slash: they can result from splitting a
+    // quoted parameter, as in `video/webm; codecs="vp8, vorbis"`.
     let mut items = content_type.split(',');
     items
         .next()

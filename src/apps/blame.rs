@@ -1,9 +1,9 @@
 //! Decides who is to blame for a failure: the app, Ringfort, or an external server. The app is the
 //! user's JavaScript code that runs inside the cluster.
 //!
-//! During a call, the app sends "nested requests" to Ringfort's API or to external servers. Their
-//! responses show who caused a failure. The app's thrown error is not reliable for that, because
-//! the app may catch one error and throw another.
+//! During a call, the app sends "nested requests" to Ringfort's API or to external servers. The
+//! responses to these requests show who caused a failure. The error that the app throws does not,
+//! because the app may catch one error and throw another.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};

@@ -119,8 +119,8 @@ pub enum CallError {
     ///   must run again after a consistent read.
     RetryNeeded,
     /// An object's method failed while it ran speculatively, on the local replica of the object's
-    /// state. That replica may be stale. The failure is logged and counted only after the code that
-    /// queued the call has confirmed that the replica was up to date.
+    /// state. That replica may be stale. The receiver of this error must check that the replica was
+    /// up to date. Only then is the failure logged and counted.
     SpeculativeFailure(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,
@@ -165,8 +165,8 @@ pub(crate) type CallOutcome = Result<Response<Bytes>, CallError>;
 
 pub(crate) struct Call {
     pub(crate) work: Work,
-    /// A number that identifies the caller, such as a device or a visitor. For a timer, it
-    /// identifies the stored object.
+    /// A number that identifies the caller, such as a device or a visitor. If a stored object's
+    /// timer made the call, the number identifies that object.
     pub(crate) sender_id: Option<u64>,
     pub(crate) queued_at: Instant,
     pub(crate) reply_sender: oneshot::Sender<CallOutcome>,

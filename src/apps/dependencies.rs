@@ -115,8 +115,8 @@ impl ResourceUses {
             .cloned()
     }
 
-    /// Returns all (dependent, dependency) pairs. They come from three inputs: the recorded uses,
-    /// the manifest, and the methods of stored objects (`Class.method`) among `export_names`.
+    /// Returns all (dependent, dependency) pairs. They are derived from the recorded uses, from the
+    /// manifest, and from those `export_names` that are methods of stored objects (`Class.method`).
     pub(crate) fn all_dependencies<'m>(
         &self,
         manifest: &Manifest,

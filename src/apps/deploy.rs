@@ -1,7 +1,10 @@
 //! Deploys a package, which holds the manifest and the JavaScript code of one version of the app. A
-//! deployment has four idempotent phases. First it computes a plan. Second, it copies the package
-//! to every node (staging). Third, it creates the resources that the manifest declares, with one
-//! command ("step") per change. Finally, a single Raft command activates the package.
+//! deployment has four idempotent phases:
+//!
+//! - Planning computes the changes.
+//! - Staging copies the package to every node.
+//! - Setup creates the resources that the manifest declares, with one command ("step") per change.
+//! - Activation switches the cluster to the package, with a single Raft command.
 //!
 //! A stored object is a persistent instance of one of the app's classes.
 
@@ -250,9 +253,9 @@ impl Deployments {
                 .into());
         }
 
-        // A step may need a higher format level (the version of the cluster's data formats). Raise
-        // the level before the first step, so that a failure to raise it does not leave the
-        // deployment half done.
+        // A step may need a higher format level (the version of the cluster's data formats).
+        // Raising the level can fail, so do it before the first step. A later failure would leave
+        // the deployment half done.
         if let Some(required_level) = steps.iter().map(|step| step.command.level()).max() {
             self.control
                 .ensure_format_level(caller, required_level)
@@ -449,12 +452,12 @@ impl Deployments {
             .cloned()
     }
 
-    /// Records, in `writable_buckets`, each output bucket that only one of the active package and
-    /// `next_package` has. An output bucket is one that stored objects may write to.
+    /// Adds to `writable_buckets` the output buckets in which the active package and `next_package`
+    /// differ. An output bucket is one that stored objects may write to.
     ///
     /// An object first commits such a write together with its own state, and delivers it to the
-    /// bucket later. By then, another version of the app may be active. Writes to a recorded bucket
-    /// are delivered even if that version does not declare the bucket.
+    /// bucket later. By then, the active version of the app may not declare the bucket. The write
+    /// is still delivered if the bucket is in `writable_buckets`.
     async fn record_output_buckets(
         &self,
         caller: &Caller,
@@ -522,9 +525,9 @@ impl Deployments {
             .and_then(Option::as_deref);
         let rolled_back_package = match state.sections.rolled_back_package {
             // Planning detects an admin's changes by comparing the resources with the package that
-            // last defined them. A rollback does not undo resource definitions, so after a rollback
-            // the comparison needs the rolled-back package. If that package is unreadable, its
-            // definitions look like an admin's changes, and the plan lists each of them.
+            // last defined them. That is normally the active package. After a rollback it is the
+            // rolled-back package, because a rollback restores no resource definitions. If that
+            // package is unreadable, the plan lists its definitions as an admin's changes.
             Some(id) => self.open_without_trust_check(id).await.ok(),
             None => None,
         };

@@ -30,9 +30,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
 pub const PAGE_SIZE_MAX: usize = SEARCH_RESULTS_MAX;
-/// The time limit for filling a page. When it expires, the search returns the devices found so far
-/// and a cursor. The same limit then applies again to reading the alarms and presence of these
-/// devices.
+/// The timeout for each of the two phases of building a page: the search for devices, and the
+/// reading of their alarms and presence. A search that times out returns the devices found so far
+/// and a cursor.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_READS_MAX: usize = 50;
 
@@ -213,8 +213,8 @@ impl Devices {
         self.control.state().fleet(fleet)?;
 
         let (row, unresponsive_machines) = self.get_row(fleet, id).await;
-        // A machine that is down would miss the removal, and list the device again after its
-        // restart.
+        // Require all machines to respond. A machine that is down would miss the removal, and list
+        // the device again after its restart.
         require_all_responses(&unresponsive_machines)?;
         if row.last_contact.is_none() {
             return Err(NodeError::not_found("listed device", id));
@@ -248,8 +248,8 @@ impl Devices {
             id_substring: query.text.clone(),
             after_id: query.after_id.clone(),
             // The nodes filter by the default activity window, but the query's window may be
-            // longer. So request every device that could match. `matching_rows` applies the query's
-            // window afterwards.
+            // longer. So let them filter only where that cannot drop a match. `matching_rows`
+            // applies the query's window afterwards.
             is_active: match query.filter {
                 Filter::Quiet => Some(false),
                 Filter::Active if query.active_window_s.is_none() => Some(true),

@@ -25,8 +25,8 @@ pub(crate) enum EngineFailure {
     /// Like `Process`, but a signal terminated the process. The process sent a copy of its native
     /// stack before it exited.
     Signal(String, NativeStack),
-    /// The process was killed from outside, for example by the OOM killer. This variant is never
-    /// used when the app exceeds one of its own limits.
+    /// The process was killed from outside, for example by the OOM killer, and not because the app
+    /// exceeded one of its own limits.
     Killed(String),
 }
 
@@ -103,8 +103,8 @@ impl EngineFailure {
             .collect();
 
         // If the stack has no frames of the app, group by the frames of the prelude (Ringfort's own
-        // JavaScript). That happens when the prelude rejects a stored object's new state or writes,
-        // because it validates them after the app's method has returned.
+        // JavaScript). For example, the prelude validates a method's new state and writes after the
+        // method has returned, so its errors have no frame of the app.
         let prelude_frames = thrown
             .stack
             .lines()

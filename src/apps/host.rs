@@ -51,11 +51,11 @@ use ringfort_runtime::{Runtime, worker};
 pub use crate::version::shared::{NestedCaller, NestedRequestHandler};
 pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIMEOUT as REPLY_TIME};
 
-/// A call takes one semaphore permit for each block of this size in its request. The permits limit
-/// all unfinished calls to 32 MiB of request data in total.
+/// A call takes one semaphore permit for each block of this size in its request. `request_permits`
+/// thus limits the unfinished calls to 32 MiB of request data in total.
 const BYTES_PER_PERMIT: usize = 8 << 10;
-/// The interval between health checks. Each check also submits any changes in the app's alarms to
-/// Raft, so this interval limits the rate of those proposals too.
+/// The interval between health checks. Each check also proposes the changes in the app's alarms to
+/// Raft, so there is at most one such proposal per interval.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The timeout for loading the previous version's package when a new version starts. Open browser
@@ -314,9 +314,9 @@ impl Host {
             .map_err(|_full| CallError::Busy)?;
 
         // The token's hash is added to idempotency keys, to keep the keys of different tokens
-        // apart. A retry must get the same key on every node, but older releases do not add the
-        // hash. So omit it while the cluster may have such nodes, which is below data format level
-        // 4.
+        // apart. Omit the hash below data format level 4, where the cluster may still have nodes of
+        // an older release. Those nodes do not add it, and a retry must get the same key on every
+        // node.
         let token_hash = match caller.token_identity() {
             Some(token_hash) if self.control.state().level() >= FormatLevel::FOUR => {
                 Some(token_hash)
@@ -495,9 +495,9 @@ impl Host {
             return Ok(None);
         };
 
-        // Keep serving the static files of the versions that are already loaded, for browser tabs
-        // that are still open. Take them from `running_pages`, which also has the files of a
-        // rolled-back version. The cluster's state no longer lists such a version.
+        // Keep serving the static files of earlier versions, for browser tabs that are still open.
+        // Start with the files that are already loaded. They may include those of a rolled-back
+        // version, which the cluster's state no longer lists.
         let running_pages = self.running_app.borrow().pages.clone();
         let loaded_files = running_pages.iter().flat_map(|pages| {
             [&pages.current_files]
@@ -568,8 +568,7 @@ impl Host {
         }
 
         // A single faulty device must not cause a rollback. So if all failures on this node come
-        // from one device, ask the other nodes which devices have called them, and decide again
-        // with the combined counts.
+        // from one device, add the devices that the other nodes have counted, and decide again.
         if rollback_counts.iter().any(CallCounts::blames_one_device) {
             if state.active_app_version()?.deployed_ms.abs_diff(now_ms)
                 < SINGLE_DEVICE_ROLLBACK_DELAY_MS
@@ -770,8 +769,8 @@ impl Worker<Option<Arc<Settings>>> for Host {
             self.publish_engine_health();
         }
 
-        // The cluster's state lists a version's buckets only at data format level 4 or higher. If
-        // the active version was deployed at a lower level, record its buckets now.
+        // A deployment records the version's buckets in the cluster's state, but only at data
+        // format level 4 or higher. If the level was raised after the deployment, record them now.
         let is_active = |package: &Arc<Package>| {
             state
                 .sections

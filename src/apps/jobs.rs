@@ -86,9 +86,8 @@ impl AppJobRunner for Host {
 }
 
 /// Returns the name of the exported function to run for a job. The running version's manifest takes
-/// precedence over the name in the job, which can be outdated after a rollback. A rollback leaves
-/// the newer version's task and sink definitions in place, so the job may name a function that only
-/// the newer version has.
+/// precedence over `job.export_name`. That name comes from the task or sink definition, which a
+/// rollback does not restore. So it may name a function that only the rolled-back version has.
 fn export_for_job(package: &Package, job: &AppJob<'_>) -> Option<String> {
     let manifest = &package.manifest;
     let is_requested_export = |export: &&str| *export == job.export_name;

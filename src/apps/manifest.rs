@@ -108,7 +108,8 @@ pub(crate) enum Consistency {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct DeclaredDocument {
-    /// The file with the initial content of the document (a versioned configuration value).
+    /// The file with the initial content of the document. A document is a versioned configuration
+    /// value.
     #[serde(rename = "first")]
     pub(crate) initial_file: Option<String>,
 }
@@ -690,9 +691,9 @@ impl Manifest {
     }
 }
 
-/// Wraps `source` in an error that names the entry at `path` and its line. If the message of
-/// `source` starts with the name of one of the entry's fields, the error names that field's line
-/// instead. The API's validation messages have this form.
+/// Wraps `source` in an error that names the entry at `path` and its line. The API's validation
+/// messages start with a field name, as in `ttl: …`. If `source` has that form and the entry has
+/// that field, the error names the field's line.
 fn error_with_location(manifest_text: &str, path: &[&str], source: BoxError) -> ManifestError {
     let message = without_outcome(&source);
     let document = Document::parse(manifest_text).ok();

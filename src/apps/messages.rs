@@ -1,9 +1,9 @@
 //! Converts between HTTP messages and the messages of the engine process, which runs the app's
 //! code.
 //!
-//! The app's responses share a web origin with the admin console, and are sent over the node's own
-//! connections. So this module filters out headers that could affect that origin or those
-//! connections.
+//! The app's responses share a web origin with the admin console, and travel over connections that
+//! the node manages. So this module drops the app's headers that could affect the whole origin or
+//! the connection.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
@@ -19,8 +19,8 @@ pub(crate) const FROM_EXTERNAL_SERVER_HEADER: HeaderName =
 /// form `server:NAME PATH`, for example `server:erp /orders`.
 pub(crate) const SERVER_PATH_PREFIX: &str = "server:";
 
-/// A response extension that blames a failed request on the external server. It is absent if this
-/// cluster's configuration caused the failure.
+/// A response extension that blames a failed request on the external server. It is not attached if
+/// the request failed because this cluster is misconfigured.
 #[derive(Clone)]
 pub(crate) struct ServerFailure {
     /// The error message of an outage: the server is down or overloaded, and a retry may succeed.

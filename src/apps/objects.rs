@@ -71,8 +71,10 @@ const ONCE_KEY_BYTES_MAX: usize = 512;
 const WAITING_CALLS_MAX: usize = 256;
 /// The number of permits for the calls that originate at this node. Calls forwarded by other nodes
 /// take none. Each call takes one permit, plus one for every [`BYTES_PER_PERMIT`] of its argument.
-/// The calls can thus use at most half of a peer connection's limit on in-flight requests. The
-/// other half stays free for the Paxos messages that commit them.
+///
+/// The number is chosen so that the calls that this node forwards fill at most half of a peer
+/// connection's limit on in-flight requests. The other half stays free for the Paxos messages that
+/// commit the calls' writes.
 const CALL_PERMIT_COUNT: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
 /// The maximum number of turns that run concurrently. Each turn holds its object's row in memory.
@@ -245,10 +247,11 @@ impl Objects {
         let mut response = self.route_call(&key, &call).await;
 
         // Avoid a deadlock between a queued job and the object that it calls. The object refuses
-        // calls while it has undelivered puts. Those puts may be waiting for room in the job's
-        // queue, and the job frees that room only after its call succeeds. In that case, retry with
-        // `calling_job` set, which makes the object accept the call. The retry runs on this node,
-        // because a forwarded call cannot include `calling_job`.
+        // calls until its puts are delivered. But a put may wait for room in the job's queue, and
+        // the job frees that room only after its call succeeds.
+        //
+        // If that is possible, retry with `calling_job` set, which makes the object accept the
+        // call. Retry on this node, because a forwarded call cannot include `calling_job`.
         if let (Err(ObjectError::Refused(Refusal::PutsUndelivered(_))), Some(calling_job)) =
             (&response, calling_job)
             && Box::pin(self.job_queues.may_block_puts(&calling_job))
@@ -277,9 +280,9 @@ impl Objects {
         else {
             return None;
         };
-        // A key that identifies a queued job gets no scope, because it must also match a retry of
-        // that job. The retry may come from another worker, and its argument may differ, for
-        // example in a timestamp.
+        // If the key identifies a queued job, do not bind it to the caller and argument. A retry of
+        // the job must match the key, but may come from another worker and with another argument,
+        // such as a newer timestamp.
         let identifies_job = calling_job.is_some_and(|calling_job| {
             !caller.is_app() || once_key.contains(&calling_job.id.to_string())
         });
@@ -310,10 +313,10 @@ impl Objects {
                 let mut key_parts =
                     vec![class.clone(), id.clone(), method.clone(), once_key.clone()];
                 // The job saves each call's result under `key_parts`, and replays the result if the
-                // call is repeated. A call that reuses `once_key` with another argument must not
-                // get that result: it must reach the object, which refuses it. So add the argument
-                // to `key_parts`. The exception is a `once_key` that contains the job's id, which
-                // is valid for any argument.
+                // call is repeated. Include the argument, so that a call that reuses `once_key`
+                // with another argument is not replayed. That call then reaches the object, which
+                // refuses it. Omit the argument if `once_key` contains the job's id, because such a
+                // key is valid for any argument.
                 if !once_key.contains(&job_run.job.id.to_string()) {
                     key_parts.extend(argument.clone());
                 }
@@ -485,8 +488,8 @@ impl Objects {
     }
 
     /// Runs a call that another node has forwarded. `revision` is the app revision of that node.
-    /// This node first waits until it runs that revision too. Otherwise the new version's code
-    /// could call a method of the old version.
+    /// This node first waits until it runs that revision or a later one, so that the new version's
+    /// code never calls a method of the old version.
     pub async fn handle_forwarded_call(
         self: &Arc<Self>,
         revision: u64,

@@ -14,9 +14,9 @@ use ringfort_proto::resource::ResourceKind;
 /// How long an outage must last before the alarm is raised. A short restart of the server should
 /// not raise the alarm.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
-/// The alarm ends this long after the last failed request. It needs an expiry because the
-/// successful retry may run on another node, unseen by this one. While the outage lasts, a waiting
-/// job is retried at least every 30 s.
+/// The alarm ends this long after the last failed request. This node may never see the outage end,
+/// because the successful retry may run on another node. The period is much longer than the retry
+/// interval of a waiting job, which is at most 30 s.
 const ALARM_EXPIRY: Duration = Duration::from_secs(150);
 
 /// The current outages, by server name.

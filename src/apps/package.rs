@@ -123,8 +123,8 @@ pub fn pack(entries: &ArchiveEntries, key: Option<SigningKey>) -> io::Result<Vec
 
 impl Package {
     /// Whether this version may be rolled back to `previous` automatically. `previous` must contain
-    /// code, and must not expose a URL path that this version denies to anonymous visitors or
-    /// devices. The restriction may be a security fix, so only an admin may undo it.
+    /// code, and must not reopen a URL path that this version has closed to anonymous visitors or
+    /// devices. Closing the path may have been a security fix, so only an admin may reopen it.
     pub(crate) fn can_roll_back_to(&self, previous: &Self) -> bool {
         previous.source.is_some()
             && describe_reopened_path(&self.manifest, &previous.manifest).is_none()

@@ -17,8 +17,8 @@ use ringfort_base::{checksum, codec};
 use ringfort_proto::app::PackageId;
 
 const INDEX_FILE: &str = "index.html";
-/// The fallback page for client-side routes. A single-page app needs it if its `index.html` is
-/// prerendered with the home page's content, and so does not suit other routes.
+/// The page that a single-page app serves for routes that have no file. It takes precedence over
+/// `index.html`, which may be prerendered with the home page's content.
 const SPA_SHELL_FILE: &str = "200.html";
 /// Smaller files are not compressed, because they fit into one packet anyway.
 const GZIP_BYTES_MIN: usize = 1024;

@@ -69,8 +69,8 @@ pub async fn set(
         .map(drop)
 }
 
-/// Removes the characters that editors and browsers add to a typed secret: carriage returns, and
-/// leading and trailing white space.
+/// Removes the characters that editors and browsers add to a typed secret: the CR of each CR LF,
+/// and leading and trailing white space.
 pub fn normalize_input(text: &str) -> String {
     text.trim().replace("\r\n", "\n")
 }
@@ -93,8 +93,9 @@ pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret>
     names.into_iter().map(to_view).collect()
 }
 
-/// Masks secrets in the log lines and errors of one app process. Replaced values are masked too:
-/// the process may still hold them, and they are often still valid.
+/// Masks secrets in the log lines and errors of one app process. A secret's old value stays masked
+/// after an admin replaces it, because the process may still hold that value, and it often still
+/// works.
 #[derive(Default)]
 pub(crate) struct SecretMask {
     /// The current and the replaced secrets, oldest first.

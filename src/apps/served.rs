@@ -12,7 +12,8 @@ use crate::manifest::Manifest;
 /// `KIND/BUCKET/KEY`, and `prelude/served.js` sets it.
 ///
 /// The node strips this header from every message that the app receives. Otherwise a client or an
-/// external server could inject it through a handler that forwards headers.
+/// external server could send the header, and a handler that copies headers into its response would
+/// request a body by accident.
 pub(crate) const SERVE_HEADER: HeaderName = HeaderName::from_static("ringfort-serve");
 
 /// The response body that the node must supply. It is attached to the handler's response as an

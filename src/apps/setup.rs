@@ -88,8 +88,8 @@ impl<'p> SetupPlan<'p> {
             notes: Vec::new(),
         };
         // Plan at the newest data format level, so that no step is refused because the level is too
-        // low. That matches a real deployment, which raises the level as far as its steps need. It
-        // also gives a level to the empty state that `validate_manifest` uses.
+        // low. A real deployment likewise raises the level as far as its steps need. The empty
+        // state that `validate_manifest` passes has no level of its own.
         plan.state.sections.format = FormatLevel::NEWEST.to_stored();
 
         plan.add_buckets(state, &mut site_overrides)?;
@@ -318,8 +318,9 @@ impl<'p> SetupPlan<'p> {
             .map(|(field, _)| field.clone());
         let criticality = bucket.criticality;
 
-        // An omitted kind means the default kind, even for an existing bucket, because the app's
-        // code relies on the kind. Other omitted settings keep their current values.
+        // If the manifest omits the bucket's kind, require the default kind, even of an existing
+        // bucket. The app's code relies on the kind. Other omitted settings keep their current
+        // values.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
         let existing_definition = self
             .state
@@ -380,9 +381,9 @@ impl<'p> SetupPlan<'p> {
         }))
     }
 
-    /// Plans a fleet (a group of devices that authenticate with the fleet's public keys). Preserves
-    /// an admin's additions and removals of keys. Removes the keys that the previous manifest
-    /// declared and the new manifest omits.
+    /// Plans the steps for a fleet (a group of devices that authenticate with the fleet's public
+    /// keys). Keys that an admin has added stay, and keys that an admin has removed are not added
+    /// again. A key is removed if the previous manifest declared it and the new manifest does not.
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), ManifestError> {
         let manifest_path = ["fleets", name];
         let existing_definition = self

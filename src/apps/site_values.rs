@@ -68,8 +68,8 @@ impl<'s> SiteOverrides<'s> {
         ));
     }
 
-    /// Whether the site's address is kept. A target of the form `app:EXPORT` names one of the app's
-    /// functions. The vendor chooses such a target, so it does not count as an address.
+    /// Whether the site's address is kept. Always false if any of `addresses` has the form
+    /// `app:EXPORT`. Such a value names one of the app's functions, so the vendor chooses it.
     fn keeps_address(&mut self, resource_label: &str, addresses: ThreeWay<&str>) -> bool {
         addresses
             .iter()
@@ -277,9 +277,8 @@ impl<'s> SiteOverrides<'s> {
         }
 
         // Some settings describe the imported file, such as its format. If the site keeps its own
-        // address, it imports its own file, so its changes to these settings must be kept too. Pass
-        // `old` in place of `new` in that case. The manifest then appears unchanged, and the site's
-        // changes always win.
+        // address, it imports its own file, so its changes to these settings must always win. To
+        // achieve that, pass `old` in place of `new`, which makes the manifest appear unchanged.
         let file_settings = [&site, &old, if keeps_address { &old } else { &new }];
         self.merge_file_settings(&resource_label, file_settings, &mut merged);
 
@@ -505,9 +504,9 @@ impl<'s> SiteOverrides<'s> {
         let was_removed = |bucket: &mut String| {
             previous_sink.buckets.contains(bucket) && !site.buckets.contains(bucket)
         };
-        // If an admin has removed a bucket from the sink, it stays removed. The exception is a
-        // bucket that no longer exists: its deletion removed it from the sink, so the manifest may
-        // add it again.
+        // A bucket that an admin has removed from the sink stays removed. But deleting a bucket
+        // also removes it from the sink. So if the bucket no longer exists, the manifest may add it
+        // again.
         let stays_removed =
             |bucket: &mut String| was_removed(bucket) && self.state.buckets.contains_key(bucket);
         if merged.buckets.extract_if(.., stays_removed).count() > 0 {

@@ -284,13 +284,14 @@ impl Source {
         (!members.is_empty()).then(|| format!("{{{}}}", members.join(", ")))
     }
 
-    /// Returns the constant parts of the string literal that built `message`, such as
-    /// `meter [withheld] has no tariff`. Searches the code at the two innermost stack frames. Crash
-    /// reports are grouped without regard to line numbers. Without these parts, two different
-    /// errors from the same function would therefore share one report.
+    /// Returns the string literal that built `message`, with its variable parts withheld, such as
+    /// `meter [withheld] has no tariff`. Searches the code at the two innermost stack frames.
+    ///
+    /// This text tells apart the errors that one function throws. Without it they would share a
+    /// crash report, because reports are grouped without regard to line numbers.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
-        // Check two frames. If the error is a subclass of `Error`, the first frame is that class's
-        // constructor, and only the second is the `throw` statement.
+        // The `throw` statement can be the second frame: if the error's class extends `Error`, the
+        // first frame is that class's constructor.
         stack
             .lines()
             .filter_map(Frame::parse)

@@ -521,9 +521,9 @@ impl Subsystem for Host {
             return vec![Finding::new(Code::AppFailing, this_node, cause, remedy)];
         }
 
-        // The call and failure counts are reset periodically. Just after a reset, there may be too
-        // few calls to judge, so first check the sum of the current and the previous period. Then
-        // check each period separately.
+        // Calls and failures are counted in periods. Early in a period there may be too few calls
+        // to judge, so first check the sum of the current and the previous period. Then check each
+        // period separately.
         let counts_to_check = [
             stats.current_period_counts.plus(&previous_period_counts),
             stats.current_period_counts,

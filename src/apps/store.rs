@@ -31,8 +31,8 @@ use ringfort_runtime::settings::{Configuration, release_keys};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
-/// How long an unused package is retained. A recently stored package may belong to a deployment in
-/// progress.
+/// An unused package is retained for this long after it was stored, because it may belong to a
+/// deployment that is still in progress.
 const UNUSED_PACKAGE_RETENTION_MS: u64 = 10 * 60_000;
 const PRUNE_BATCH_SIZE: usize = 1000;
 
@@ -174,8 +174,8 @@ impl PackageStore {
         }
     }
 
-    /// Returns a predicate that decides whether a package file can be deleted. Its arguments are
-    /// the file's name and modification time.
+    /// Returns a predicate that decides whether a package file can be deleted: it is unused and not
+    /// recent. The predicate takes the file's name and modification time.
     fn deletable_package_filter(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
         let sections = &self.control.state().sections;
         let used_names = sections

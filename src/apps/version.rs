@@ -51,17 +51,17 @@ use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// The limit on a role's replaced processes that are still finishing their jobs. Also, separately,
-/// the limit on processes that run a single job in isolation. It is low because each process may
-/// hold a full JavaScript heap.
+/// Limits two kinds of extra process, each counted separately: a role's replaced processes that are
+/// still finishing their jobs, and processes that run a single job in isolation. The limit is low
+/// because each process may hold a full JavaScript heap.
 const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The retry delay after a process has failed to start.
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long speculation is disabled after a speculative method has exceeded a resource limit. A
-/// speculative method runs on the local copy of its object's state, which may be stale. Without the
-/// pause, each stale copy could force a process restart.
+/// A speculative method runs on the local copy of its object's state, which may be stale. If such a
+/// method exceeds a resource limit, its process is restarted, and speculation is disabled for this
+/// long. Without the pause, every stale copy could cause another restart.
 const SPECULATION_PAUSE: Duration = Duration::from_secs(60);
 /// The maximum number of crash reports for one version, with one report per distinct failure. More
 /// reports would evict the node's own crash reports.
@@ -75,11 +75,12 @@ pub(crate) type CallReceiver = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 /// The sending end of each role's call queue. The map is empty for a package without code.
 pub(crate) type CallQueues = BTreeMap<Role, mpsc::Sender<Call>>;
 
-/// The counts that determine whether the app is rolled back automatically. Index 0 counts calls,
-/// and index 1 counts the timer runs of stored objects. They are separate because a rollback
-/// requires failures from more than one sender (a device or an object). In a combined count, one
-/// faulty device could look like two senders: the device itself, and the timer of the object that
-/// it uses.
+/// The counts that determine whether the app is rolled back automatically. Index 1 counts the timer
+/// runs of stored objects, and index 0 the other calls.
+///
+/// A rollback requires failures from more than one sender (a device or an object). In a combined
+/// count, one faulty device could look like two senders: the device itself, and the timer of the
+/// object that it uses.
 pub(crate) type RollbackCounts = [CallCounts; 2];
 
 pub(crate) struct Version {
@@ -122,8 +123,8 @@ pub(crate) struct VersionStats {
     pub(crate) pids: BTreeSet<u32>,
     /// The failures that have a crash report, by [`EngineFailure::grouping_key`].
     pub(crate) reported_failures: BTreeMap<String, ReportedFailure>,
-    /// For each reason, the number of job failures that get no crash report. The app may not be at
-    /// fault for these failures.
+    /// For each reason, the number of failures that get no crash report, because the app may not be
+    /// at fault.
     pub(crate) unreported_failures: BTreeMap<String, u64>,
     /// The resources that each exported function has used.
     pub(crate) resource_uses: ResourceUses,
@@ -135,8 +136,8 @@ pub(crate) struct VersionStats {
 }
 
 impl VersionStats {
-    /// Counts a job failure that gets no crash report. Support bundles include `reason`, so it must
-    /// not contain user data.
+    /// Counts a failure that gets no crash report. Support bundles include `reason`, so it must not
+    /// contain user data.
     pub(crate) fn count_unreported_failure(&mut self, reason: String) {
         *self.unreported_failures.entry(reason).or_default() += 1;
     }
@@ -155,9 +156,8 @@ impl VersionStats {
         let [call_counts, timer_counts] = &mut self.rollback_counts;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
 
-        // Two kinds of call have no known sender: timers, and methods that a job calls. Such a call
-        // may be processing a visitor's input. So if the app has visitors, treat it like a call
-        // from a visitor.
+        // For a timer, or a method that a job calls, it is unknown whose input is being processed.
+        // So if the app has visitors, treat such a call like a call from a visitor.
         let sender_id = if is_timer {
             None
         } else {
@@ -318,9 +318,10 @@ impl Version {
             // A process is replaced after it cancels a job, because the job may have left a lock
             // held. The old process then drains: it finishes its running calls.
             //
-            // Queue workers postpone the replacement while too many old processes are draining.
-            // That is safe: if a queued job blocks on such a lock, it times out and is rerun in a
-            // process of its own. Tasks and sink consumers are not rerun, so they never postpone.
+            // For `Role::QueueWorkers`, postpone the replacement while too many old processes are
+            // draining. That is safe: if a queued job blocks on such a lock, it times out and is
+            // rerun in a process of its own. Tasks and sink deliveries are not rerun, so their
+            // processes are replaced at once.
             let is_replaceable = || {
                 role != Role::QueueWorkers
                     || drain_tasks
@@ -576,9 +577,9 @@ impl Version {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::CodeFailed(_)) || call.work.role().runs_jobs(),
         };
-        // In the outcome statistics, no `Err` is labeled `OK`, even if `has_failed` is false. For
-        // example, `has_failed` is false for an HTTP handler that did not catch a nested request's
-        // error, because that error must not cause a rollback.
+        // The outcome statistics count every `Err` as unsuccessful. `has_failed` is narrower,
+        // because it can cause a rollback. For example, it excludes a nested request's error that
+        // an HTTP handler did not catch.
         let result_label = match outcome {
             Err(CallError::NestedRequestFailed { status: 429 })
                 if call.sender_id.is_some_and(is_visitor_id) =>
@@ -607,9 +608,9 @@ impl Version {
         for counts in stats.counts_for_call(call.work.role(), Some(&call)) {
             counts.count_call(call.sender_id, has_failed && !has_dependency_failed);
         }
-        // The alarm ignores failures that all come from one sender, which is normally a faulty
-        // device. But failures from a single web caller (a user, or a visitor such as a webhook)
-        // must raise the alarm. So do not attribute them to a sender.
+        // The alarm ignores failures that all come from one sender, because that is normally a
+        // faulty device. But a single web caller (a user, or a visitor such as a webhook) must be
+        // able to raise the alarm. So count a web caller's failure as having no sender.
         if has_failed && !has_dependency_failed && call.sender_id.is_some_and(is_browser_id) {
             stats.current_period_counts.mark_failure_unattributed();
         }
@@ -619,10 +620,9 @@ impl Version {
             .or_default()
             .record_call(has_failed, duration);
 
-        // Record the failed nested request as the cause of this failure, with two exceptions.
-        // Status 500 comes from a failed method, and that method's process reports the failure. And
-        // once a job's caller has stopped waiting, this node deliberately refuses all of the job's
-        // requests.
+        // Record the failed nested request as the cause of this failure, with two exceptions:
+        // - Status 500 comes from a failed method, whose own process reports the failure.
+        // - If the job's caller has stopped waiting, this node refused the request on purpose.
         if let Err(CallError::NestedRequestFailed { status }) = outcome
             && has_failed
             && status != 500
@@ -662,7 +662,8 @@ impl Version {
             return self.record_process_death(role, failure, None);
         }
 
-        // The same code has loaded on this node before, so the machine is at fault, not the app.
+        // The app's code did not throw, and has loaded on this node before. So the machine is at
+        // fault.
         self.record_machine_fault(failure);
     }
 

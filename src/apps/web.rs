@@ -121,9 +121,9 @@ impl Web {
     }
 
     /// Counts one call against the caller's rate limit, and returns the caller's quota state. A
-    /// call over the limit waits for up to `RATE_WAIT_MAX` before it is refused, because a browser
-    /// does not retry an image that failed to load. The error is the number of seconds after which
-    /// to retry.
+    /// call over the limit is delayed, because a browser would not retry a refused request for an
+    /// image. It is refused after `RATE_WAIT_MAX`, or if too many of the caller's calls wait. The
+    /// error is the number of seconds after which to retry.
     pub async fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
         let (owner, bytes_per_hour) = match caller {
             WebCaller::User { id, .. } => (ShareOwner::user(id), USER_BYTES_PER_HOUR),
@@ -156,16 +156,15 @@ impl Web {
         Ok(quota_state)
     }
 
-    /// Whether the grant is still valid. This does not check the caller's credential, which the
-    /// stream checks itself.
+    /// Whether the grant is still valid. The live stream checks the caller's credential separately.
     pub fn is_grant_valid(&self, grant: &LiveStreamGrant, caller: &Caller) -> bool {
         if let Some(WebCaller::User { name, groups, .. }) = &grant.caller
             && self.control.state().groups_of(name) != groups
         {
             return false;
         }
-        // End the stream if this node has left the cluster. The stream's credential check would
-        // detect that too, but an anonymous visitor has no credential.
+        // End the stream if this node has left the cluster. The stream's credential check detects
+        // that too, but not for an anonymous visitor, who has no credential.
         if self.control.check_membership().is_err() {
             return false;
         }

@@ -1,7 +1,7 @@
 //! Takes jobs from the app's queues, and passes each job to an exported function of the app. The
 //! app's manifest names that function for each queue, and sets the number of workers per node
-//! (`at_once`). A job has a limited number of attempts. It uses one up only if a worker reports
-//! that the job itself has failed.
+//! (`at_once`). A job has a limited number of attempts. An attempt counts only if the job itself
+//! fails, and not if it is refused or interrupted.
 
 mod attempt;
 mod dead;
@@ -172,8 +172,8 @@ impl Workers {
             || self.cluster.should_hand_over_work()
     }
 
-    /// Waits for a job, runs it and reports its outcome. The same request that reports the outcome
-    /// can lease the next job. Keeps running jobs until a report leases none.
+    /// Waits for a job, runs it and reports its outcome. The report can also lease the next job, so
+    /// this keeps running jobs until a report returns none.
     async fn process_jobs(
         &self,
         queue_name: &str,

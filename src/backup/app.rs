@@ -24,8 +24,8 @@ pub trait AppPackages: Send + Sync {
     /// Checks that this machine is allowed to run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
     /// Deploys the package and returns true. If the cluster already has a different package,
-    /// changes nothing and returns false. `paused_job_names` lists background jobs (tasks, sources
-    /// and sink consumers) that the package no longer declares. They must stay paused.
+    /// changes nothing and returns false. The background jobs (tasks, sources and sink consumers)
+    /// in `paused_job_names` must stay paused, because the package no longer declares them.
     fn restore<'a>(
         &'a self,
         caller: &'a Caller,

@@ -1,8 +1,8 @@
 //! Locks the buckets that a restore fills. Each bucket is closed to clients at the start, and
-//! reopened once it is complete. A restore may take several attempts: a later attempt resumes an
-//! interrupted one. The control state (the cluster's Raft-replicated configuration) records each
-//! unfinished restore in the form of a hidden, empty bucket. That bucket is called the marker. The
-//! rules are in `proto::control::restore`.
+//! reopened once it is complete. An interrupted restore can be resumed, so a restore may take
+//! several attempts. Each unfinished restore is recorded in the control state (the cluster's
+//! Raft-replicated configuration) as a hidden, empty marker bucket. The rules are in
+//! `proto::control::restore`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -174,8 +174,8 @@ impl RestoreLock {
             .await?;
 
         // Someone may have created a bucket with a target's name after the restore was planned. The
-        // command above has closed that bucket, but it may already hold acknowledged writes. So if
-        // such a bucket exists, reopen it and abort the restore.
+        // command above has closed that bucket, but clients may have written to it before. The
+        // restore would destroy those writes, so reopen the bucket and abort the restore.
         backups.control.raft.catch_up().await?;
         let state = backups.control.state();
         let is_name_taken = |name: &&String| {
@@ -261,8 +261,8 @@ impl RestoreLock {
         self.marker.is_some()
     }
 
-    /// Creates the target buckets without values. Each gets a new id, so that delayed writes of an
-    /// earlier attempt cannot reach it.
+    /// Creates the empty target buckets. A bucket left by an earlier attempt is removed first. The
+    /// new bucket gets a new id, so that delayed writes of that attempt cannot reach it.
     pub(super) async fn create_buckets(
         &self,
         headers: Vec<BucketHeader>,
@@ -320,7 +320,7 @@ impl RestoreLock {
         Ok(buckets)
     }
 
-    /// Opens `filled_buckets` to clients, and records which backup they came from.
+    /// Opens `filled_buckets` to clients, and records `backup_time` to identify their backup.
     pub(super) async fn open_buckets(
         &self,
         backup_time: &str,

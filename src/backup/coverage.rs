@@ -24,10 +24,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node polls its peers while the cluster has a recent backup.
 const POLL_INTERVAL: Duration = Duration::from_secs(600);
 const POLL_INTERVAL_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
-/// The delay of the first default backup, counted from the first write or the node's start. A
-/// default backup is stored in the data directory because no other destination is configured. The
-/// delay lets the cluster store more than its first key, and lets a newly installed release pass
-/// its trial period (in which it may be rolled back).
+/// Default backups are stored in the data directory if no other destination is configured. The
+/// first one waits this long after the node has started and has data. By then the cluster holds
+/// more than its first key, and a new release is past the period in which it may be rolled back.
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(300);
 /// How long a cluster may have data and no backup before the backup counts as missing. This is long
 /// enough for several nodes to attempt a backup.
@@ -106,9 +105,8 @@ impl CoverageTracker {
         interval: Duration,
         now_ms: u64,
     ) -> CoverageState {
-        // A running backup normally makes the state `Pending`. But once the state is `Missing`,
-        // which raises an alarm, a running backup does not change it, because that backup may still
-        // fail.
+        // A running backup normally makes the state `Pending`. But it does not end the state
+        // `Missing`: the backup may still fail, so the alarm for a missing backup must stay raised.
         let may_be_running = self.state != CoverageState::Missing
             && self.last_poll.is_none_or(|poll| poll.is_backup_running);
 
@@ -137,10 +135,10 @@ impl CoverageTracker {
             .is_none_or(|poll| poll.polled_at_ms.abs_diff(now_ms) >= millis(period))
     }
 
-    /// When this node should make a default backup, or `None` if it should make none. The nodes
-    /// take turns: `rotation_position` is this node's zero-based turn, and `scheduled_ms` is the
-    /// regular time of its next backup. If the cluster has no recent backup, the nodes start ahead
-    /// of schedule, one `FIRST_BACKUP_DELAY` apart.
+    /// When this node should make a default backup, or `None` if it should make none.
+    /// `scheduled_ms` is the regular time of this node's next backup. If the cluster has no recent
+    /// backup and none is running, the nodes start ahead of schedule, one `FIRST_BACKUP_DELAY`
+    /// apart. `rotation_position` is this node's zero-based position in that sequence.
     fn default_backup_due_ms(&self, rotation_position: u64, scheduled_ms: u64) -> Option<u64> {
         let poll = self
             .last_poll
@@ -243,9 +241,9 @@ impl Backups {
 
         let mut tracker = self.coverage.tracker.lock();
         tracker.has_data = has_data;
-        // While no backup is needed, keep moving `backup_needed_since_ms` forward. Move it only to
-        // the previous check, not to the present. `has_data` is based on key counts, which lag
-        // behind the writes, so data may already have arrived since that check.
+        // While no backup is needed, advance `backup_needed_since_ms`, but only to the time of the
+        // previous check. Data may have arrived since then although `has_data` is still false,
+        // because the key counts behind `has_data` are updated with a delay.
         let previous_check_ms = std::mem::replace(&mut tracker.last_checked_ms, now_ms);
         if !are_backups_enabled || !has_data {
             tracker.backup_needed_since_ms = previous_check_ms;

@@ -24,9 +24,9 @@ use ringfort_config::shared::DEFAULT_BACKUP_DIR;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::space;
 
-/// A safety margin above `Usage::write_reserve`, the free space below which writes are refused. If
-/// deleting the other backups cannot free this margin, the preferred backup is deleted too. At full
-/// speed, the node writes about this much between two checks of the free space.
+/// The preferred backup is deleted too if deleting all other backups would leave less free space
+/// than `Usage::write_reserve` plus this margin. At full speed, the node writes about this much
+/// between two checks of the free space.
 const CRITICAL_MARGIN_BYTES: u64 = 32 << 20;
 
 #[derive(Clone)]

@@ -11,8 +11,8 @@ use super::BodyChunks;
 use ringfort_config::age_key::{self, AgeKey};
 use ringfort_runtime::worker;
 
-/// Collects the ciphertext. age's writer takes ownership of its output buffer until it finishes.
-/// The buffer is shared, so that the ciphertext can be taken out and sent before then.
+/// The output buffer for the ciphertext. The `age` writer owns its output until the encryption
+/// ends. A second handle to the buffer lets the ciphertext be sent while encryption continues.
 #[derive(Clone, Default)]
 struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 

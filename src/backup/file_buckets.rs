@@ -1,7 +1,7 @@
 //! Saves and restores buckets that hold files instead of values. A backup lists the files and reads
 //! their chunks. If the backup does not read from a snapshot, a client may replace a file while it
-//! is being read. The backup then saves the file again, in its new version. A restore uploads each
-//! file as a client would.
+//! is being read. The backup then abandons the partial copy and saves the new version. A restore
+//! uploads each file as a client would.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,5 +1,5 @@
-//! Lists and prunes the directory of scheduled backups. Other nodes and other clusters may use the
-//! same directory. All functions block.
+//! Creates, lists and prunes the files of scheduled backups in a directory. Other nodes and other
+//! clusters may use the same directory. All functions block.
 
 use std::fs::File;
 use std::io::Write;

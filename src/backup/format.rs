@@ -5,8 +5,8 @@
 //! {"backup":{"format":4,"release":"0.6.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
 //! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
 //! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; repeated if many devices are blocked
-//! {"version":{"document":"tariff","number":1,…}}                    format 2
 //! {"app":"…"}                                                       format 3; the package's next 64 KiB, in base64
+//! {"version":{"document":"tariff","number":1,…}}                    format 2
 //! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as export lines, in any order
 //! {"key":"a","value":1}
 //! {"versions":{"highest_ms":1797768000000}}                         format 4; the bucket's highest version timestamp
@@ -50,13 +50,13 @@ use ringfort_proto::sources;
 /// numbers. Format 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`.
 /// Format 5 adds `archives`.
 pub const NEWEST_FORMAT: u32 = 5;
-/// A backup without an `archives` line declares this format version, so that older clusters can
-/// still restore it. Restoring archives requires the cluster's internal data format to be at level
-/// 4. That level is unrelated to the backup format version, although both are 4 here.
+/// The format version of a backup that has no `archives` line. Declaring this older version lets
+/// older clusters restore the backup. Restoring archives requires level 4 of the cluster's internal
+/// data format, which is numbered separately.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
 
-/// The longest line. It must fit the largest value that merging replicas can produce, encoded in
-/// base64.
+/// The maximum length of a line. A line must have room for the largest value that merging replicas
+/// can produce, encoded in base64.
 const LINE_BYTES_MAX: u64 = 2 * MERGED_RECORD_BYTES_MAX as u64;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -254,9 +254,9 @@ pub enum Line<'l> {
 pub(super) struct Position {
     pub byte_offset: u64,
     pub line_count: u64,
-    /// A fast hash of all earlier lines. A restore reads the file in several passes, and only the
-    /// first pass reads all of it. To verify a range of lines, a later pass compares its hash at
-    /// the end of the range with the hash from the first pass.
+    /// A fast running hash of all earlier lines. A restore's first pass reads the whole file. Later
+    /// passes read only ranges of lines, so they cannot verify the file's checksum. They verify
+    /// that the hash at the end of a range is the same as in the first pass.
     digest: u64,
 }
 
@@ -370,8 +370,8 @@ impl<'r> Reader<'r> {
             digest,
         };
 
-        // An unpacked backup may have been copied as text on Windows. So strip a CR and a byte
-        // order mark, which are never part of the JSON.
+        // Copying an unpacked backup as text on Windows may add CRs and a byte order mark. Strip
+        // them, because the checksum was computed without them.
         if self.line.ends_with(b"\r\n") {
             self.line.remove(self.line.len() - 2);
         }

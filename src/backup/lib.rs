@@ -1,8 +1,8 @@
 //! Streams a backup of everything that users and devices have stored, from any node and without
 //! interrupting service. Each key is read from a read quorum, so the backup contains every write
 //! that was acknowledged before it began. If the cluster has an app or a queue, the backup reads
-//! from a snapshot. Apps and queues move pending work from one key to another, so a scan of the
-//! live data could miss that work.
+//! from a snapshot. Apps and queues move pending work between keys. A scan of the live data would
+//! miss work that moves to a key that the scan has already passed.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -427,9 +427,9 @@ struct BucketOutput<'o> {
 }
 
 impl BucketOutput<'_> {
-    /// Runs `write_chunk` on a blocking thread, sends the compressed output, and pauses if the node
-    /// is busy. `started_at` is when the caller began to read the chunk; it sets the pause's
-    /// length.
+    /// Runs `write_chunk` on a blocking thread, and sends the compressed output. A busy node then
+    /// pauses the backup for as long as the chunk took. That time is measured from `started_at`,
+    /// when the caller began to read the chunk.
     async fn write(
         &self,
         mut writer: Writer,
@@ -534,9 +534,9 @@ async fn save_planned_bucket(
     Ok(writer)
 }
 
-/// Writes a bucket's header and values. `min_timestamp` is the lowest timestamp that a new write to
-/// the bucket may get. If it is set, the values are followed by a [`Record::Versions`] line. That
-/// line holds the maximum of `min_timestamp` and the values' timestamps.
+/// Writes a bucket's header and values. If `min_timestamp` is set, also writes a
+/// [`Record::Versions`] line with the values' highest timestamp, or with `min_timestamp` if that is
+/// higher. `min_timestamp` is the bucket's lower bound for the timestamps of new writes.
 async fn save_bucket(
     mut writer: Writer,
     header: Record,

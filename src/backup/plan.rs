@@ -13,8 +13,8 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind, PartitionBy};
 use ringfort_runtime::control::view::View;
 use ringfort_store::partition::open::DiskStore;
 
-/// The fixed cost of saving or restoring one row, expressed as the number of bytes that take
-/// equally long to process. A bucket's weight is its size in bytes, plus this cost for each row.
+/// The cost of saving or restoring a bucket is estimated as a weight, measured in bytes. Each row
+/// adds this fixed amount, because its overhead takes as long as processing this many bytes.
 pub(super) const ROW_WEIGHT: u64 = 500;
 /// A bucket up to this weight counts as small. It is saved in about a second.
 const SMALL_BUCKET_WEIGHT_MAX: u64 = 50_000_000;
@@ -39,8 +39,8 @@ impl PlannedBucket {
 
 /// The buckets to save, in order. Queues, buckets of app objects (the app's persistent state) and
 /// small buckets come first, because a restore needs them first. The large buckets follow,
-/// beginning with those that hold files. If a client deletes a file during the backup, reading it
-/// from the snapshot is much slower. Saving the files early leaves less time for such deletions.
+/// beginning with those that hold files. Files are saved early because a file is much slower to
+/// read from the backup's snapshot once a client has deleted it.
 pub(super) fn select_buckets(
     view: &View,
     store: &DiskStore,

@@ -269,9 +269,9 @@ impl Backups {
             "",
             &targets,
         ) {
-            // An unfinished restore can be resumed only from the same backup, which is identified
-            // by its start time. That time is unknown until the file is read, so `""` was passed
-            // above. It never matches, so ignore the resulting `OtherBackup`.
+            // `OtherBackup` means that an unfinished restore began from a backup with a different
+            // start time. This backup's start time is unknown until its file is read, so `""` was
+            // passed above. That value never matches, so ignore the refusal.
             Ok(_) | Err(restore::RestoreRefusal::OtherBackup(_)) => Ok(()),
             Err(refusal) => Err(refusal_error(refusal)),
         }
@@ -353,8 +353,8 @@ impl Backups {
             || has_archives
             || (options.creates_cluster_copy() && !are_definitions_restored)
         {
-            // Replacing a bucket, restoring archived idempotency keys and marking the cluster as a
-            // copy all need the cluster's internal data format at level 4. Raising the level is
+            // The cluster's internal data format must be at level 4 to replace a bucket, to restore
+            // archived idempotency keys or to mark the cluster as a copy. Raising the level is
             // irreversible, so first check that the restore will not be refused.
             self.check_restorable(&options).await?;
             self.control
@@ -489,10 +489,10 @@ impl Restore {
                 .submit(caller, Command::RecordFullRestore { at_ms: now_ms })
                 .await?;
 
-            // Restore the access tokens before the values. A device with a known token gets 503
-            // from a closed bucket, and retries. With an unknown token it would get 401, and give
-            // up. The exception is a restore that could not close its buckets. It restores the
-            // tokens after the values, so that devices cannot read half-filled buckets.
+            // Restore the access tokens before the values. A device then gets 503 from a closed
+            // bucket, and retries. Without its token it would get 401, and give up. But if the
+            // buckets could not be closed, the tokens would let devices read half-filled buckets.
+            // In that case, `restore_definitions` restores them after the values.
             if lock.has_closed_buckets() {
                 backups.restore_access(caller, contents, report).await?;
             }
@@ -665,8 +665,8 @@ impl Restore {
             (Some(_), None) if client_tx.is_closed() => return Err(NodeError::Unconfirmed),
             (Some(name), None) => {
                 // The values were written to a staging bucket, which now replaces the bucket
-                // `name`. Only this switch affects the app, so the app is not suspended any
-                // earlier.
+                // `name`. The app sees the restored values only after this switch, so it need not
+                // be suspended any earlier.
                 let has_app = backups
                     .control
                     .state()

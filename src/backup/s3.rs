@@ -1,7 +1,7 @@
 //! Names, lists and restores backups in S3-compatible storage.
 //!
-//! A backup is named `FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]`. A node cannot read an
-//! encrypted backup, so the name carries everything that pruning needs.
+//! A backup is named `FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]`. A node cannot decrypt
+//! backups, so the name holds everything that it needs to prune them.
 
 mod client;
 mod error;

@@ -160,8 +160,8 @@ impl Backups {
     }
 
     /// The backup schedule as configured, even if it is not in effect. For example, a cluster that
-    /// was restored as a copy of another writes no backups to the configured directory, if that
-    /// lies outside its data directory. But it can still list and read the backups there.
+    /// was restored as a copy writes no backups outside its data directory. But it can still list
+    /// and read the backups in the configured directory.
     pub(super) fn schedule(&self) -> Option<Schedule> {
         self.configuration
             .current()
@@ -213,11 +213,10 @@ impl Backups {
         if !self.is_default_dir(&schedule.dir) {
             return Some(slot_ms);
         }
-        // For default backups, `coverage` (the tracker of the whole cluster's backups) may ask for
-        // a backup ahead of schedule. But it learns of backups only by polling the nodes, so it may
-        // not have seen this node's newest backup yet. So if this node already has a backup for the
-        // current slot, wait for the next slot. Ask `coverage` only whether a backup is needed at
-        // all.
+        // `coverage` tracks the whole cluster's backups, and may ask for a default backup ahead of
+        // schedule. It learns of backups by polling, so it may not have seen this node's newest
+        // backup yet. So if this node already has a backup for the current slot, wait for the next
+        // slot. `coverage` then decides only whether a backup is needed at all.
         if newest_ms.is_some() && slot_ms > now_ms {
             return self
                 .coverage
@@ -419,10 +418,10 @@ impl Backups {
         while let Some(chunk) = new_backup.chunks.recv().await {
             let chunk = chunk.map_err(to_node_error)?;
             let chunk_bytes = chunk.len() as u64;
-            // If the disk fills up now, estimate the space needed as the bytes written so far plus
-            // 10 %. Do not extrapolate to the whole backup, because buckets compress differently.
-            // Later attempts check this estimate first, so an overestimate would block a backup
-            // that fits.
+            // The estimate of the space needed, in case this chunk does not fit: the bytes written
+            // so far plus 10 %, plus the chunk. Later attempts do not start without that much
+            // space, so an overestimate would block a backup that fits. Extrapolating to the whole
+            // backup could overestimate, because buckets compress differently.
             let needed_bytes = written_bytes + written_bytes / 10 + chunk_bytes;
             let disk_space = disk_space.clone();
             let write_chunk = move || {
@@ -534,7 +533,7 @@ impl Worker<Option<AttemptHistory>> for Backups {
 pub struct LastCleanup(Option<(Instant, (DiskShare, Option<u64>))>);
 
 /// Deletes default backups if their space is needed. Once a configured destination has a recent
-/// backup, also deletes those that are older than the retention period.
+/// backup, also deletes the default backups that are older than the retention period.
 impl Worker<LastCleanup> for Backups {
     const NAME: &str = "default backups";
     const STOP: Stop = Stop::Cancel;

@@ -1,5 +1,5 @@
-//! Sets jemalloc as the program's allocator, and returns its free memory to the operating system.
-//! See `docs/internals/adr/0009-memory.md`.
+//! Sets jemalloc as the program's allocator, and releases jemalloc's free memory to the operating
+//! system. See `docs/internals/adr/0009-memory.md`.
 #![expect(
     unsafe_code,
     reason = "calls into the allocator that the whole program is linked with"

@@ -152,7 +152,7 @@ struct FileAccess {
 impl FileAccess {
     /// Whether the file's group is private: either root's group, or a group whose ID equals the
     /// owner's user ID. `useradd` creates such a group for each user, often with umask 002. Every
-    /// new file is then group-writable, although no other user can write to it.
+    /// new file is then group-writable, but the group has no other member.
     fn group_is_private(&self) -> bool {
         self.group == 0 || self.group == self.owner
     }

@@ -1,5 +1,5 @@
-//! Checks the limit on this process's file sizes (`RLIMIT_FSIZE`). Ringfort does not need such a
-//! limit, and a low one makes its writes fail.
+//! Checks the limit on this process's file sizes (`RLIMIT_FSIZE`). A low limit makes Ringfort's
+//! writes fail, so the advice is to remove it.
 
 use std::io;
 

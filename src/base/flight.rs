@@ -317,7 +317,7 @@ struct WorkerBuffer {
 static WORKER_BUFFER: OnceLock<WorkerBuffer> = OnceLock::new();
 
 /// Attaches the crash buffer that this process inherited, if any. Call it before the process opens
-/// any file, which could get the descriptor number in `CRASH_BUFFER_FD_VAR`.
+/// any file, so that the descriptor in `CRASH_BUFFER_FD_VAR` can only be an inherited one.
 pub fn attach_inherited_buffer() {
     let fd = std::env::var(CRASH_BUFFER_FD_VAR)
         .ok()
@@ -418,10 +418,10 @@ pub fn record_runtime_heartbeat() {
     add_to_word(word::RUNTIME_HEARTBEATS, 1);
 }
 
-/// Counts a task poll as a heartbeat of the async runtime, but only after the periodic heartbeat
-/// task has called [`record_runtime_heartbeat`]. The supervisor expects heartbeats to continue once
-/// they have begun. Polls stop whenever the process is idle, so without that task the supervisor
-/// would kill an idle process as hung.
+/// Counts a task poll as a heartbeat of the async runtime. Does nothing until the periodic
+/// heartbeat task has called [`record_runtime_heartbeat`]. Once heartbeats have begun, the
+/// supervisor expects them to continue. Polls alone stop when the process is idle, so the
+/// supervisor would kill an idle process as hung.
 pub(crate) fn record_task_poll() {
     if WORKER_BUFFER
         .get()

@@ -40,16 +40,16 @@ pub const KEY_BYTES_MAX: usize = 1024;
 /// bucket's name fits into one.
 pub const BUCKET_NAME_BYTES_MAX: usize = 63;
 
-/// The maximum size of a value. With a few values of this size in one batch, a sync of the
-/// write-ahead log still meets the latency target.
+/// The maximum size of a value. It is small enough that the write-ahead log can sync a few such
+/// values at once and still meet the latency target.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum size of a content type. A longer one is not a real media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
 
 /// The maximum number of random (node-generated) operation IDs stored with one object. The IDs let
-/// nodes detect a write that was forwarded or retried twice. Without a limit, every record of a hot
-/// key would carry thousands of IDs.
+/// a node detect a write that arrives a second time, after a forward or a retry. Without a limit,
+/// every record of a hot key would carry thousands of IDs.
 pub const RANDOM_OP_IDS_MAX: usize = 16;
 
 /// How long an `Idempotency-Key` is stored: longer than any client's retry loop.
@@ -110,19 +110,20 @@ pub const TOKEN_AREAS_MAX: usize = 16;
 /// How long the load generator waits for a response. It is longer than a node may take
 /// (`OPERATION_BUDGET`), so that the generator receives the node's error instead of timing out.
 pub const LOAD_TEST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often a node samples its counters and the console refreshes its live figures. It is fast
-/// enough to watch, and slow enough that an idle node stays idle.
+/// How often a node samples its counters and the console refreshes its metrics. It is often enough
+/// for a live view, and rare enough that an idle node uses almost no CPU.
 pub const METRICS_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Node loads are rounded down to a multiple of this when a client is redirected to a less loaded
-/// node. With exact loads, all clients would move to the single least loaded node at once.
+/// When a node chooses where to redirect a client, it rounds each node's load down to a multiple of
+/// this step. With exact loads, all clients would move to the least loaded node at once.
 pub const LOAD_STEP_PERCENT: u8 = 25;
 
 /// The time window over which a peer's flaps are counted. A flap is a broken connection, or a
 /// suspicion that the peer is down.
 pub const FLAPS_WINDOW: Duration = Duration::from_secs(60);
-/// A peer counts as recently seen if its status arrived within this time. A peer sends its status
-/// with every message, several times a second, and is declared down only after a longer silence.
+/// A peer counts as recently seen if its status arrived within this time. Every message carries the
+/// status, so it normally arrives several times a second. The window is shorter than the silence
+/// after which a peer is declared down.
 pub const RECENT_CONTACT_WINDOW: Duration = Duration::from_secs(2);
 /// How long a new member has to send its first message before it is reported as down. It may still
 /// be starting.

@@ -82,8 +82,8 @@ pub fn is_loopback(url: &str) -> bool {
     Listen::parse(url).is_ok_and(|listen| listen.address.ip().is_loopback())
 }
 
-/// Returns the addresses on which another machine should listen to use the same ports as `urls`.
-/// The result has one wildcard address for each port. Loopback URLs are skipped.
+/// Returns one wildcard address (`0.0.0.0` or `[::]`) for each port in `urls`, skipping loopback
+/// URLs. Another machine can listen on these addresses to serve the same ports.
 pub fn wildcard_listeners(urls: &[String]) -> Vec<Listen> {
     let mut listeners: Vec<Listen> = Vec::new();
     let parsed_urls = urls.iter().filter_map(|url| Listen::parse(url).ok());

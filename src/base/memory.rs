@@ -76,7 +76,8 @@ pub fn map_shared_words(file: &std::fs::File, word_count: usize) -> Option<&'sta
 /// such a file. Call this once per descriptor, before the process opens anything that could get the
 /// same descriptor number.
 pub fn inherited_memory_file(raw_fd: c_int) -> Option<std::fs::File> {
-    // The seals identify the file, because this program seals no other file.
+    // A file with these seals must be the expected memory file, because this program seals no other
+    // file.
     let seals = |fd: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(fd).ok();
     let check_kind = |fd: BorrowedFd<'_>| {
         seals(fd)?

@@ -1,6 +1,7 @@
 //! Shortens an error message so that it can be quoted in another message. Error messages have the
-//! form `CAUSE; OUTCOME; ADVICE`. These functions remove the outcome, because "nothing was changed"
-//! can be true for one step but false for the whole operation. The results are for display only.
+//! form `CAUSE; OUTCOME; ADVICE`. Both functions remove the outcome "nothing was changed", because
+//! it can be true of the step that failed but false of the whole operation. The results are for
+//! display only.
 
 use std::fmt::Display;
 

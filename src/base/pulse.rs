@@ -64,8 +64,9 @@ pub(crate) fn record_heartbeat(last_poll_count: &mut u64) {
     flight::record_process_heartbeat();
     LAST_HEARTBEAT_MS.store(encode_time(Uptime::now()), Ordering::SeqCst);
 
-    // Under heavy load the runtime's heartbeat task can wait for seconds behind other tasks. The
-    // runtime is not hung then, so count any task poll as a runtime heartbeat.
+    // A separate async task records the runtime's heartbeat, to detect a hung runtime. Under heavy
+    // load that task can wait for seconds behind other tasks, although the runtime is not hung. So
+    // count a poll of any task as a runtime heartbeat too.
     let poll_count = tasks::poll_count();
     if std::mem::replace(last_poll_count, poll_count) != poll_count {
         flight::record_task_poll();

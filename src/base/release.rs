@@ -5,9 +5,9 @@ use std::sync::OnceLock;
 
 use semver::Version;
 
-/// The oldest release that can run in the same cluster as this release. It is also the oldest
-/// launcher that this release supports. The launcher is the first process of `ringfort run`. An
-/// upgrade does not replace it, so an old launcher checks the health of the new release.
+/// The oldest release that this release can work with, as a peer in the cluster or as its launcher.
+/// The launcher is the first process of `ringfort run`, and checks the node's health. An upgrade
+/// does not replace the launcher, so the launcher can be older than the node.
 pub const OLDEST_PEER: &str = "0.5.0";
 
 /// The environment variable that makes a debug build report a different release number, because

@@ -8,8 +8,8 @@ pub struct Phrase(String);
 
 impl Phrase {
     pub fn new(input: &str) -> Self {
-        // Drop the final full stop of a phrase with several words. The console appends a full stop
-        // when it shows stored text, so a phrase copied from the console would not match that text.
+        // If the phrase has several words, drop its final full stop. The phrase may have been
+        // copied from the console, which appends a full stop that the stored text lacks.
         let folded = fold(input);
         let phrase = folded.trim();
         match phrase.strip_suffix('.') {

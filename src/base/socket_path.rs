@@ -16,7 +16,8 @@ pub struct SocketPath {
 }
 
 impl SocketPath {
-    /// If `path` is too long, opens its directory and refers to it through `/proc/self/fd`.
+    /// If `path` is too long, opens its parent directory, and shortens the path to
+    /// `/proc/self/fd/FD/NAME`.
     pub fn new(path: &Path) -> io::Result<Self> {
         let (Err(_too_long), Some(directory), Some(name)) = (
             SocketAddr::from_pathname(path),

@@ -1,7 +1,8 @@
 //! Collects statistics of async tasks: how many run, their busy time and their failures. All tasks
-//! with the same name form a group. The table of groups is global, because the process has one
-//! runtime. Each crate's spawn function registers its tasks in that table. The module is in the
-//! base crate so that low-level crates such as `net` and `control` can use it.
+//! with the same name form a group. Each crate's spawn function registers its tasks in one table of
+//! groups, which is global because the process has one runtime.
+//!
+//! The module is in the base crate so that low-level crates such as `net` and `control` can use it.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};

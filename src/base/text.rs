@@ -22,8 +22,8 @@ pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
 
 /// Decodes a file of cryptographic keys or certificates, and trims each line. The content of such
 /// files is ASCII, so NUL and non-ASCII bytes are simply dropped. That removes byte order marks and
-/// turns UTF-16 into ASCII. Unlike [`decode`], this method loses no key if files of different
-/// encodings were concatenated.
+/// turns UTF-16 into ASCII. Unlike [`decode`], this also works on a concatenation of files with
+/// different encodings.
 pub fn decode_key_file(bytes: &[u8]) -> String {
     let ascii = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
     let text: String = ascii.map(|byte| char::from(*byte)).collect();

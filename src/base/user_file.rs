@@ -52,8 +52,8 @@ pub fn is_stdout(path: &Path) -> bool {
     path == Path::new("-") || descriptor_number(path) == Some(1)
 }
 
-/// Whether a path names a descriptor, a pipe or a device. A command should not create related
-/// files, such as a `.part` file, next to such a path.
+/// Whether a path names a descriptor, a pipe or a device. A command should not create a temporary
+/// or companion file next to such a path.
 pub fn is_stream(path: &Path) -> bool {
     let is_special =
         fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
@@ -410,8 +410,8 @@ fn is_kernel_link(path: &Path) -> bool {
         || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
 }
 
-/// When running as root, checks the owners of symbolic links among the path's parent directories.
-/// `follow_links` does that with [`check_link_owners`].
+/// When running as root, fails if a parent directory of `path` is a symbolic link that
+/// [`check_link_owners`] rejects.
 fn check_ancestor_links(path: &Path) -> io::Result<()> {
     // This function and `follow_links` call each other. The recursion ends, because `is_dir` is
     // false for a link that loops.
@@ -425,8 +425,8 @@ fn check_ancestor_links(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the file at which a chain of symbolic links ends. The file need not exist. Fails if
-/// another user's link leads to a file that this other user does not own.
+/// Returns the file at which a chain of symbolic links ends. The file need not exist. A link that
+/// belongs to neither this user nor root is followed only if its owner also owns that file.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
     let mut other_link_owners = Vec::new();

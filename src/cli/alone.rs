@@ -1,7 +1,7 @@
 //! `ringfort alone NAME -- COMMAND` runs COMMAND on only one machine at a time. Start it on several
 //! machines. Each `alone` process waits for a lease, which the cluster grants for the task called
 //! NAME. The lease holder runs the command and renews the lease. If renewal fails, it stops the
-//! command before the lease ends. A helper process, the [`guard`], enforces that deadline.
+//! command before the lease ends. A helper process, the `guard`, enforces that deadline.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -215,8 +215,8 @@ async fn run_command(
     loop {
         tokio::select! {
             status = guard.await_command_exit() => {
-                // The lease may have ended while this process was suspended. In that case it was
-                // the guard that killed the command.
+                // If the lease ended while this process was suspended, the guard has killed the
+                // command. Count that as a lost lease.
                 causes.has_lost_lease |= BootTime::now() >= guard.deadline();
                 // If the command is a shell, it exits as soon as it is signalled. Its children may
                 // still be shutting down, so wait for them.

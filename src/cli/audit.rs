@@ -161,8 +161,8 @@ impl ChainVerifier {
 
         let mut last_verified = predecessor;
         for entry in &page.entries {
-            // With `--after`, the first entry's predecessor is not fetched. So the predecessor's
-            // hash is taken unverified from `entry.prev`.
+            // With `--after`, the first entry's predecessor was not fetched. Trust `entry.prev` for
+            // the predecessor's hash.
             let (seq, hash) = last_verified
                 .as_ref()
                 .map_or((self.after_seq, &entry.prev), |last_verified| {

@@ -505,8 +505,8 @@ fn join_numbers(numbers: &[u16]) -> String {
 }
 
 /// Sorts the parts of a bundle by number, and drops duplicates. Fails if a part is missing or
-/// belongs to another bundle. If any file name lacks a part number, falls back to sorting by name,
-/// or to the given order if any path is a stream.
+/// belongs to another bundle. If a file name lacks a part number, the paths are only sorted by
+/// name, without these checks.
 fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
     let numbered_paths: Option<Vec<_>> = paths
         .iter()

@@ -242,9 +242,9 @@ async fn fetch(arguments: &FetchArguments, global: &GlobalOptions) -> CommandRes
 }
 
 /// Returns only the certificates whose fingerprints the user gave. During a CA replacement, the
-/// node sends both the old and the new CA certificate, over a connection that the old CA may have
-/// verified. The old CA's key may have been stolen, so the new certificate is trusted only if it
-/// matches a fingerprint too.
+/// node sends both the old and the new CA certificate. The connection may have been verified only
+/// against the old CA, whose key may have been stolen. So the new certificate needs its own
+/// fingerprint.
 fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<String, Failure> {
     let certificates: Vec<&str> = received_pem
         .split_inclusive("-----END CERTIFICATE-----\n")

@@ -388,8 +388,8 @@ impl Client {
     }
 
     /// Creates or replaces a resource with a `PUT`. Replacing is not an error, because scripts
-    /// rerun `create` commands to change a resource. In that case the node responds with status
-    /// 200, and `warning` is printed.
+    /// rerun `create` commands to change a resource. If the resource was replaced (status 200),
+    /// prints `warning`.
     pub(crate) async fn create(
         &self,
         path: &str,
@@ -419,8 +419,8 @@ impl Client {
             let etag = response.header("etag").map(str::to_owned);
             let old_definition = response.json().await?;
 
-            // Nodes before release 0.6.0 send no ETag. Without an ETag, send `If-Match: *`. That is
-            // harmless, because those nodes ignore the header.
+            // Nodes before release 0.6.0 send no ETag. They also ignore `If-Match`, so `*` is a
+            // harmless placeholder.
             let condition = ("if-match", etag.as_deref().unwrap_or("*"));
             match self
                 .put_if(path, condition, &change(parse_response(&old_definition)?)?)

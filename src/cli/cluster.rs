@@ -116,9 +116,9 @@ pub struct RemoveArguments {
 pub struct ReplaceArguments {
     /// The machine to replace, by number or name
     old: String,
-    /// The new machine, which must have joined and must not store data yet. The default is the
-    /// machine that this command connects to, if it stores no data. If it does store data, the
-    /// command only prints a join command to run on a new machine
+    /// The replacement, which must have joined and must store no data yet. If omitted, the machine
+    /// that this command connects to is used, provided that it stores no data. Otherwise the
+    /// command only prints a join command for a new machine
     new: Option<String>,
     /// How long the printed join command is valid, such as 24h; at most 7d
     #[arg(long, default_value = "24h")]

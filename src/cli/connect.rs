@@ -93,9 +93,9 @@ fn find_node(global: &GlobalOptions, config: &Config) -> Result<(Client, String)
         ));
     }
 
-    // Skip `dev.json` if the configured control socket belongs to a node of `ringfort dev`. The
-    // socket is preferred because some settings can be changed only through it, such as `may_call`
-    // (the allowlist for outbound calls).
+    // If the configured control socket belongs to a node of `ringfort dev`, use the socket and not
+    // `dev.json`. Some settings, such as `may_call` (the allowlist for outbound calls), can be
+    // changed only through the socket.
     let dev_dir = Path::new(DEV_JSON_PATH)
         .with_file_name("")
         .canonicalize()

@@ -95,9 +95,8 @@ fn parse_import(argument: OsString) -> Result<ImportArguments, ParseImportError>
 
     let mut parts = file_and_key.rsplitn(2, |byte| *byte == b':');
     let (file, key_field) = match parts.next().zip(parts.next()) {
-        // The last colon may be part of the path, as in `log-12:00.csv`. So the text after it is a
-        // key field only if that text has no `/`, and `file_and_key` as a whole does not name an
-        // existing file.
+        // The last colon may be part of the path, as in `log-12:00.csv`. Assume so if a `/` follows
+        // the colon, or if all of `file_and_key` names an existing file.
         Some((key_field, file))
             if !key_field.contains(&b'/') && !to_path(file_and_key).exists() =>
         {
@@ -393,9 +392,9 @@ async fn start_all(
     Ok(())
 }
 
-/// Renames the previous run's `dev.json`, and returns the tokens in it. The old file must not keep
-/// its name, because scripts wait for `dev.json` to appear. It is renamed rather than deleted, so
-/// that the tokens survive if this start fails before it writes the new `dev.json`.
+/// Renames the previous run's `dev.json`, and returns the tokens in it. Scripts take `dev.json` as
+/// the sign that the cluster is ready, so the old file must go. Renaming it preserves the tokens in
+/// case this start fails before it writes the new `dev.json`.
 fn take_previous_tokens(dir: &Path) -> io::Result<Option<PreviousTokens>> {
     match std::fs::rename(dir.join(DEV_JSON_FILE), dir.join(PREVIOUS_JSON_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

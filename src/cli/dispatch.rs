@@ -20,9 +20,9 @@ use crate::{
 use ringfort_manual::legal;
 use ringfort_runtime::program::TARGET;
 
-/// Runs the command and returns its exit status. This function is not `async`, and creates its own
-/// runtime, so that the commands are compiled in this crate. If it were `async`, the compiler would
-/// generate their machine code in the calling crate.
+/// Runs the command and returns its exit status. This function creates its own runtime, so that it
+/// need not be `async`. If it were `async`, the machine code of all commands would be generated in
+/// the calling crate instead of this one.
 pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;

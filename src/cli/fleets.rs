@@ -24,8 +24,8 @@ use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
 use ringfort_proto::access::fleet::{InvalidSiteName, check_id, check_site_name};
 
-/// The maximum number of device ids in one block or unblock request. This many ids fit in a request
-/// body, even if every id has the maximum length and every byte is escaped.
+/// The maximum number of device ids in one block or unblock request. The request body stays within
+/// its size limit even if every id has the maximum length and every byte is escaped.
 const IDS_PER_REQUEST: usize = 240;
 
 #[derive(Subcommand, Debug)]

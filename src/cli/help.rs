@@ -4,9 +4,8 @@
 use clap::{Arg, ArgAction, Command};
 
 const EXAMPLES: &str = include_str!("examples.txt");
-/// The maximum number of examples on one help page. A parent command also matches all examples of
-/// its subcommands, so its page shows only the first few. The rest appear on the subcommands'
-/// pages.
+/// The maximum number of examples on one help page. A parent command's page lists the first few
+/// examples of its subcommands. The rest appear only on the subcommands' own pages.
 const EXAMPLES_PER_PAGE: usize = 4;
 
 pub(crate) fn add_general_options_and_examples(root: Command) -> Command {

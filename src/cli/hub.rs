@@ -117,10 +117,9 @@ async fn fetch_and_print_offer(
     client: &Client,
     kind: OfferKind,
 ) -> Result<OfferCondition, Failure> {
-    // Report a failed check-in only if the node knows no offer. A check-in can fail for a reason
-    // unrelated to offers, such as a failure to email the status summary. After a failed check-in,
-    // the known offer may be stale. That is harmless, because the node contacts the vendor again
-    // before it installs.
+    // Report a failed check-in only if the node knows of no offer, because the cause may be
+    // unrelated to offers, such as a failure to email the status summary. Continuing with a stale
+    // offer is safe, because the node confirms the offer with the vendor before it installs.
     let check_in_result = check_in(client).await;
     let view: HubView = client.get("/v1/hub").await?;
     let Some(offer) = view.offer(kind) else {

@@ -1,7 +1,7 @@
 //! `ringfort install` installs this program as a systemd service, and `ringfort uninstall` removes
 //! it. The installation records every path that it creates in the file [`INSTALL_MANIFEST_PATH`].
-//! Uninstalling removes only those paths. The module `package` handles machines on which Ringfort's
-//! Debian package is installed.
+//! Uninstalling removes only those paths. If Ringfort's Debian package is installed, the module
+//! `package` chooses the files to write.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -185,9 +185,8 @@ pub async fn install(options: &InstallArguments, global_options: &GlobalOptions)
         output::note("starting Ringfort ...");
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
             let service_log = service_log_tail();
-            // Restore the previous configuration if the node has failed to join the new cluster and
-            // has stayed in its old one. In that case the node has deleted the join token, and its
-            // join time is unchanged.
+            // If the join token is gone but the join time is unchanged, the node has failed to join
+            // the new cluster and is still in its old one. Restore its previous configuration.
             let join_token_was_deleted =
                 options.join.is_some() && !data_dir.join(config::JOIN_TOKEN_FILE).exists();
             if join_token_was_deleted && data::cluster_join_time(data_dir) == previous_join_time {
@@ -444,8 +443,8 @@ fn write_if_changed(
         record_created_path(directory, created_paths);
     }
 
-    // Removing the Debian package leaves a symlink to /dev/null at the systemd unit's path.
-    // `is_file` is false for that symlink, so the file that replaces it is recorded as created.
+    // Test `is_file`, not `exists`. Removing the Debian package leaves a symlink to /dev/null at
+    // the systemd unit's path, and the file that replaces it must count as created.
     if !path.is_file() {
         record_created_path(path, created_paths);
     }

@@ -271,8 +271,8 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
     check_verdict(&stats).and_then(|()| long_poll_stats.check_all_served())
 }
 
-/// Creates the bucket if it is missing, and returns whether it was created. A device's token is not
-/// allowed to create buckets, but is sufficient if the bucket already exists.
+/// Creates the bucket if it is missing, and returns whether it was created. With a device's token,
+/// which may not create buckets, the bucket must already exist.
 async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
     let response = client.send_get(&bucket_path).await?;

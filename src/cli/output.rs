@@ -46,8 +46,8 @@ impl Failure {
     }
 
     /// Returns a key for recognizing repeats of this failure: the error code, or the message if
-    /// there is no code. A node's error message is unsuitable, because it contains a new request id
-    /// each time.
+    /// there is no code. The code is preferred because a node's error message contains a new
+    /// request id each time.
     pub fn deduplication_key(&self) -> &str {
         self.code.as_deref().unwrap_or(&self.message)
     }

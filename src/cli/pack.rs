@@ -24,9 +24,9 @@ use ringfort_base::{codec, rng, user_file};
 use ringfort_proto::hub;
 
 /// The options for bundling an app. `--sources-content=false` omits the app's source code from the
-/// source map. `--charset=utf8` leaves non-ASCII characters unescaped. This matters for redacting
-/// diagnostic reports: Ringfort searches the bundled code for the app's string literals, and would
-/// miss a literal that contains escapes.
+/// source map. `--charset=utf8` leaves non-ASCII characters unescaped. To redact diagnostic
+/// reports, Ringfort searches the bundled code for the app's string literals, and it would miss an
+/// escaped literal.
 const ESBUILD_OPTIONS: [&str; 10] = [
     "--bundle",
     "--format=esm",

@@ -1,6 +1,6 @@
-//! `ringfort register` inspects and repairs registers. A register is a bucket of locks. Each lock
-//! is identified by an id, and has saved state attached. One client program at a time holds a lock,
-//! and only that holder may save the lock's state.
+//! `ringfort register` inspects and repairs registers: buckets of named locks. A lock is named by
+//! its id, and the help texts say "id" for the lock itself. One client program at a time holds a
+//! lock, and only that holder may save application state under the lock.
 //!
 //! If a former holder tries to save state, the lock's current state stays unchanged. The submitted
 //! data is stored separately as a "refused state", which an operator can restore or discard.

@@ -1,7 +1,7 @@
 //! `ringfort rescue` explains why a node does not start, and what to do. The command requests a
-//! report through the node's control socket, a local Unix socket. Normally the node responds there.
-//! After repeated failed starts, a minimal rescue process responds instead. If neither responds,
-//! the command builds the report from the data directory. No network is needed.
+//! report from the node's control socket, a local Unix socket. After repeated failed starts, a
+//! minimal rescue process serves that socket in place of the node. If nothing responds, the command
+//! builds the report from the data directory. No network is needed.
 
 use clap::Args;
 use hyper::Method;

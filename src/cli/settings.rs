@@ -162,8 +162,8 @@ pub(crate) fn parse_host_and_port(text: &str) -> Result<String, &'static str> {
 }
 
 /// Adds `servers` to the setting `may_call`, without removing existing entries. `ringfort install`
-/// calls this on a new machine, which may have joined an existing cluster. Replacing the list would
-/// block the outbound calls that this cluster already makes.
+/// calls this on a new machine. That machine may have joined a cluster whose outbound calls depend
+/// on the existing entries.
 pub(crate) async fn add_to_may_call(client: &Client, servers: &[String]) -> CommandResult {
     if servers.is_empty() {
         return Ok(());

@@ -1,6 +1,6 @@
-//! `ringfort shared` describes the cluster-wide state in two tables. The first table lists the
-//! consistency mechanisms (`kinds`), such as gossip or a quorum, with the cost of one change. The
-//! second table lists the components of the state (`pieces`), each with its mechanism.
+//! `ringfort shared` prints two tables about the state that all nodes share. The first lists the
+//! ways in which state is replicated (`kinds`), such as gossip or quorum writes, with the cost of
+//! one change. The second lists the parts of the state (`pieces`), and how each is replicated.
 
 use hyper::Method;
 

@@ -1,6 +1,6 @@
 //! `ringfort sink` manages sinks. A sink delivers every change in its buckets to another system,
-//! the receiver. Each change is delivered as one event. A parked event has been set aside, and is
-//! not sent until the user retries it.
+//! the receiver. Each change is delivered as one event. A parked event is a dead letter: it is not
+//! sent until the user retries it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -374,9 +374,9 @@ async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected,
 }
 
 /// Prints how many events a request affected, followed by `action_text`. Fails if a selected event
-/// is no longer in the change log. Also fails if the request named `id_count` ids and fewer events
-/// matched. `required_state`, such as "parked", is the state that a matching event must have; it is
-/// used only in the error message.
+/// is no longer in the change log. `id_count` is the number of event ids in the request, or 0 if it
+/// named none. The function also fails if one of those ids matched no event. That error names
+/// `required_state`, such as "parked", as the state in which the event was expected.
 fn report_affected(
     affected_counts: Affected,
     (id_count, required_state): (usize, &str),

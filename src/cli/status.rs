@@ -137,9 +137,9 @@ fn print_verdict(verdict: &Verdict) {
         ));
     }
 
-    // `verdict.causes` lists faults, and also changes in a request rate (`Impact::Changed`). If
-    // there is a fault, hide the rate changes. Shown next to the fault, they would look like its
-    // cause.
+    // An entry of `verdict.causes` is either a fault or a change in a request rate
+    // (`Impact::Changed`). If there is a fault, hide the rate changes, because a reader would
+    // assume that they caused the fault.
     let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
     let causes = verdict
         .causes
@@ -159,7 +159,8 @@ fn print_verdict(verdict: &Verdict) {
     }
 }
 
-/// Prints an alarm's summary and advice. With `verbose`, it also prints the cause.
+/// Prints an alarm's summary and advice. Also prints the cause with `verbose`, or if the alarm is
+/// about the deployed app.
 fn print_alarm(alarm: &AlarmDocument, machine_name: Option<&str>, verbose: bool) {
     let summary = Code::from_name(&alarm.code)
         .map_or_else(|| alarm.cause.clone(), |code| code.summary(machine_name));
@@ -169,16 +170,16 @@ fn print_alarm(alarm: &AlarmDocument, machine_name: Option<&str>, verbose: bool)
         format_age(&alarm.since)
     ));
 
-    // The summary of an app's alarm is generic, so its cause is always printed.
+    // Always print the cause of an alarm about the deployed app, because the summary is generic.
     if verbose || alarm.code.starts_with("app_") {
         output::line(format_args!("  {}", alarm.cause));
     }
     output::line(format_args!("  {}", alarm.to_do));
 }
 
-/// Builds the table of machines. `responder` is the machine that sent the list `machines`. It is
-/// the only machine whose uptime is known. For the other machines, the table shows when the
-/// responder noticed their current state.
+/// Builds the table of machines. `responder` is the machine that answered the request. Only its own
+/// uptime is known. For every other machine, the table shows how long ago the responder noticed
+/// that machine's current state.
 fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
     let headings = [
         "MACHINE",

@@ -72,9 +72,8 @@ pub async fn timeline(
     )
 }
 
-/// Resolves a machine's name to its number. If `node` is already a number, it is returned without a
-/// lookup. So a number also works for a machine that has left the cluster and is no longer in the
-/// member list.
+/// Resolves a machine's name to its number. A `node` that is already a number is returned without a
+/// lookup. The user can therefore select a former member by its number.
 async fn resolve_node_number(client: &Client, node: &str) -> Result<String, Failure> {
     if node.parse::<u64>().is_ok() {
         return Ok(node.to_owned());

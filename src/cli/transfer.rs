@@ -701,8 +701,8 @@ pub async fn download_file(client: &Client, file_download: FileDownload<'_>) -> 
     }
 
     // Compress into a buffer, not directly into the file. An encoder writes the gzip trailer when
-    // it is dropped, even after an error. In the file, that trailer would make an interrupted
-    // download look complete.
+    // it is dropped, even after an error. If that trailer reached the file, an interrupted download
+    // would look complete.
     let mut encoder = should_gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
     let mut progress = (!is_stdout).then(|| TransferProgress::new(None, label, false));
 

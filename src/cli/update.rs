@@ -133,8 +133,8 @@ async fn send_action(client: &Client, action: &str) -> Result<Value, Failure> {
         .await
 }
 
-/// Requests a rollback. If a rollout is prepared but has not begun, the request only cancels that
-/// rollout. In that case, this function tells the user so.
+/// Requests a rollback. If a rollout was previewed but has not begun, the request only cancels that
+/// rollout, and this function prints a note about the cancellation.
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
     let UpdateView {
         update: rollout,
@@ -230,8 +230,8 @@ async fn download_release(url: String, channel: ReleaseChannel) -> Result<Vec<u8
     })
 }
 
-/// Polls a rollout until it is no longer running or waiting. Prints each step, and what the rollout
-/// waits for.
+/// Polls a rollout, and prints each step and what the rollout waits for. Returns once the rollout
+/// is neither running nor waiting, or once a rollback waits only for machines that are down.
 async fn poll_rollout(client: &Client, mut update_status: Value) -> Result<Value, Failure> {
     let mut printed_lines = Vec::new();
     let mut failed_poll_count = 0;

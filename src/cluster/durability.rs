@@ -61,14 +61,13 @@ const ACTIVE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the peers' journal positions are saved, if they changed. A save writes and syncs one
 /// small file, and no request waits for it.
 ///
-/// Positions newer than the last save are only in memory. That is enough in most cases: a peer's
-/// loss of such recent writes goes unnoticed only if all other nodes lose their unsaved positions
-/// too.
+/// A crash loses the positions received since the last save. That rarely matters, because every
+/// node records them. A peer's loss of such recent writes goes unnoticed only if all other nodes
+/// lose their unsaved positions too.
 const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The positions of both journals when this process started. If an earlier run of the process ended
-/// before a journal was verified, that journal's position is the one at the start of the earlier
-/// run.
+/// The positions of both journals when this process started. If an earlier run ended before a
+/// journal was verified, that run's start position is kept, because it still has to be checked.
 #[derive(Debug, Clone, Copy)]
 pub struct StartPositions {
     /// The incarnation number of this run, which increases with each start of the process.
@@ -121,8 +120,8 @@ pub struct Durability {
     wakeup: Notify,
     /// The refill's progress at the last check, as `(refilled partitions, total partitions)`.
     refill_progress: Mutex<(usize, usize)>,
-    /// The layout version under which a refill last finished pruning, which drops the keys that
-    /// this node does not own. A refill prunes before it copies any partition.
+    /// Before a refill copies any partition, it prunes (drops) the keys that this node does not
+    /// own. This is the layout version under which pruning last finished.
     pruned_layout_version: Mutex<Option<u64>>,
 }
 
@@ -382,8 +381,8 @@ impl Durability {
     }
 
     /// Returns the sources for a partial refill of a partition, or `None` if a complete refill is
-    /// possible. A refill is partial if the remaining replicas are too few to be sure to hold every
-    /// acknowledged write.
+    /// possible. A refill is partial if so few replicas remain that they may lack some acknowledged
+    /// writes.
     pub(crate) fn partial_refill_sources(
         &self,
         view: &View,

@@ -5,7 +5,7 @@
 //! - Pull the partitions that this node gains: fetch them from other owners and merge them.
 //! - Report progress to the Raft group, which replicates the layout as part of the control state.
 //! - Drop the partitions that this node loses.
-//! - Deliver hints: keys whose writes other owners missed.
+//! - Deliver hints: send other owners the writes that they missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -125,9 +125,9 @@ pub struct HandoffDriver {
     /// partition changes, the node pulls only the differences. A partition is in this set after any
     /// finished pull, even one that was never reported to the Raft group.
     held_partitions: BTreeSet<PartitionId>,
-    /// The inputs of the last tick, or `None` if that tick found something to pull. They are the
-    /// Raft log index, whether the node is refilling, and the merged partitions. A node is
-    /// refilling while it copies lost data back from other owners.
+    /// The inputs of the last `update_pulls`, or `None` if it found something to pull:
+    /// `(Raft log index, is refilling, merged partitions)`. A node is refilling while it copies
+    /// lost data back from other owners.
     last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     limiter: Arc<PullLimiter>,
     /// The task that drops unowned keys before a refill.
@@ -345,8 +345,8 @@ impl HandoffDriver {
         let local_node = handoff.cluster.identity.node;
         let is_refilling = handoff.durability.is_refilling();
 
-        // Skip the scan below if the last tick found nothing to pull and its inputs are unchanged.
-        // `last_idle_inputs` omits the inputs that matter only while there is something to pull.
+        // Skip the scan below if the last scan found nothing to pull and `last_idle_inputs` is
+        // unchanged. The scan's other inputs matter only while there is something to pull.
         if let Some((log_index, was_refilling, merged_versions)) = &self.last_idle_inputs
             && (*log_index, *was_refilling) == (view.index, is_refilling)
             && handoff
@@ -390,9 +390,9 @@ impl HandoffDriver {
             }
 
             let Some(sources) = needed_sources else {
-                // No pull is needed now. But retain a finished pull while the partition is still
-                // moving. If another layout change replaces the owner list, the next pull learns
-                // from the finished one that this node already has data.
+                // No pull is needed now, so remove any old one. Keep a finished pull, however,
+                // while the partition is still moving. Another layout change may then require a new
+                // pull, which takes over the finished pull's record of what is already fetched.
                 if assignment.next.is_none() || !has_ended {
                     self.pulls.remove(&partition);
                 }

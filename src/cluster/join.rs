@@ -163,8 +163,8 @@ pub fn delete_join_nonce(dir: &Path) {
     }
 }
 
-/// Returns the id of the node at each of the token's seed addresses. Nodes that do not respond in
-/// time are left out.
+/// Identifies the node at each of the token's seed addresses, and returns the addresses by node id.
+/// Nodes that do not respond in time are left out.
 pub async fn identify_nodes(token: &JoinToken) -> BTreeMap<NodeId, String> {
     let identify = |seed: &String| {
         let seed = seed.clone();
@@ -290,10 +290,10 @@ fn join_instructions(token: &str, listeners: &[Listen], is_packaged: bool) -> (S
         )
     };
 
-    // The command assumes that the new machine is set up like this one. So it runs the packaged
-    // program if this machine has the package, and otherwise a downloaded file. An empty
-    // `listeners` means that this node listens only on loopback. All nodes are then assumed to
-    // share one machine, where they start with `ringfort run` and are not installed as services.
+    // Assume that the new machine is set up like this one. If this machine has the package, use the
+    // packaged program, and otherwise a downloaded file. If this node listens only on loopback
+    // (`listeners` is empty), assume that all nodes share one machine. Such nodes start with
+    // `ringfort run`, and are not installed as services.
     let install_command = if is_packaged {
         "ringfort install"
     } else {

@@ -74,8 +74,8 @@ pub fn send_exit_notice(reason: &str) {
 /// What this node knows about the last exit of a peer.
 #[derive(Debug, Clone, Default)]
 struct PeerExit {
-    /// A time on this node's monotonic clock. Any later gossip from the peer shows that the peer
-    /// has restarted, and that this record is outdated.
+    /// Gossip that arrives from the peer after this time shows that the peer has restarted, and
+    /// makes this record outdated. The time is on this node's monotonic clock.
     valid_until: MonotonicTime,
     /// When this node learned of the exit, on this node's monotonic clock.
     received_at: MonotonicTime,
@@ -160,14 +160,14 @@ impl PeerExits {
         }
     }
 
-    /// Returns the stored record of the exit that `report` describes. Matching needs `since_ms`,
-    /// the start time of the process that exited. A report has that field only if it guesses the
-    /// cause of the crash, so other reports never match.
+    /// Returns the stored record of the exit that `report` describes, if there is one. Matching
+    /// needs `report.since_ms`, the start time of the process that exited. Only a report that
+    /// guesses the cause of the crash has that field, so other reports never match.
     ///
-    /// An exit notice matches if it arrived after that process started. Clocks differ between
-    /// machines, so the check compares durations: the notice's age must be less than `run_age_ms`,
-    /// the time from the process's start to the report's creation. If the report arrives late and
-    /// the process ran only briefly, the notice may fail to match.
+    /// A record matches if it is newer than that start time. For an exit notice, only the arrival
+    /// time on this node's clock is known, so durations are compared. The notice must be younger
+    /// than `run_age_ms`, the time from the process's start to the report's creation. If the report
+    /// arrives late and the process ran only briefly, the notice may fail to match.
     fn recorded_exit_for(&self, report: &Report) -> Option<PeerExit> {
         let run_start_ms = report.since_ms?;
         let run_age_ms = report.id.created_ms().saturating_sub(run_start_ms);

@@ -74,8 +74,8 @@ struct BrokenLink {
     failure: Option<ConnectionFailure>,
     /// Whether some lanes are still up.
     is_any_lane_up: bool,
-    /// Whether the peer's process appears frozen. On every lane, the peer accepted the TCP
-    /// connection but sent nothing. The flag stays set while all later dials time out.
+    /// Whether the peer's process appears frozen: on every lane, the TCP connection was accepted
+    /// but the handshake timed out. The flag stays set while all later dials time out.
     is_peer_frozen: bool,
 }
 

@@ -388,8 +388,8 @@ impl Membership {
         }
     }
 
-    /// Explains why the second node of a cluster owns no partitions yet, or returns `None` for any
-    /// other node. The second node waits for a third: with majority quorums, two owners tolerate no
+    /// Explains why `node` owns no partitions yet, if it is the second member of a two-node
+    /// cluster. Such a node waits for a third, because with majority quorums two owners tolerate no
     /// more failures than one.
     fn waiting_reason(&self, node: NodeId) -> Option<String> {
         let state = self.control.state();
@@ -627,8 +627,8 @@ impl Gossiper {
     }
 
     /// Forgets the nodes that the control state (the metadata that Raft replicates) lists as
-    /// removed. A node that the control state does not list at all stays connected. This node's
-    /// copy of the control state may be outdated, and the unlisted node may deliver a newer copy.
+    /// removed. An unlisted node stays connected, because the local control state may be outdated
+    /// and that node may have the missing updates.
     fn forget_removed_nodes(&mut self) {
         let state = self.membership.control.view().state.clone();
         for node in self.peers.peer_ids() {
@@ -696,9 +696,9 @@ impl Gossiper {
                 .for_level(view.state.level().max(FormatLevel::of_release(
                     view.state.oldest_possible_release(),
                 ))),
-            // The digests are hashes of this node's state, which peers compare with their own. They
-            // come from the load report, which may be seconds old. Recompute `members_digest`,
-            // because it changes more often than the other digests.
+            // Peers compare these hashes of this node's state with their own. The hashes come from
+            // the load report, which may be seconds old. Only `members_digest` is recomputed here,
+            // because it changes more often than the others.
             digests: load_report.digests.map(|digests| StateDigests {
                 members_digest: digest_of_members(
                     &view.state,

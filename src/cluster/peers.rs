@@ -19,14 +19,14 @@ use ringfort_runtime::cluster::transport::{BoxedFuture, Lane, NoResponse, PeerTr
 /// An incoming gossip message: its sender and its encoded bytes.
 pub type GossipMessage = (NodeId, Vec<u8>);
 
-/// Sends this node's requests and Raft messages over the peer transport. A lane is the connection
-/// to a peer for one type of traffic.
+/// Implements `PeerTransport` and `RaftTransport` on top of the connection pool, `Peers`. The pool
+/// has one connection (a lane) for each peer and type of traffic.
 pub struct PeerLanes {
-    /// The transport, or `None` if this node does not listen for peers.
+    /// The connection pool, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// Receives the positions that peers attach to their Raft responses: how far each peer's
-    /// journal (write-ahead log) is durable. They are used to detect lost writes. The field is set
-    /// once the node has started.
+    /// Each Raft response says how far the peer's journals (write-ahead logs) are durable. These
+    /// positions are recorded in `Cluster`, to detect lost writes. Unset until the node has
+    /// started.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 
@@ -155,10 +155,10 @@ impl RaftTransport for PeerLanes {
     }
 }
 
-/// The inputs of [`Membership::run`](crate::members::Membership::run): the peer transport and the
+/// The inputs of [`Membership::run`](crate::members::Membership::run): the connection pool and the
 /// channel of incoming gossip.
 pub struct GossipTransport {
-    /// The transport, or `None` if this node does not listen for peers.
+    /// The connection pool, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
     pub gossip: mpsc::Receiver<GossipMessage>,
 }

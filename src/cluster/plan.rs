@@ -255,8 +255,8 @@ impl Ring {
         total_bytes.checked_div(replica_count)
     }
 
-    /// Stages a plan that spreads the partitions over all members. Unlike an automatic plan, it
-    /// does so even if there are only two members.
+    /// Stages a plan that spreads the partitions over all members. Unlike an automatic plan, this
+    /// plan uses both nodes of a two-node cluster.
     pub async fn stage_plan(&self, caller: &Caller) -> Result<PlansView, NodeError> {
         self.control
             .submit(caller, Command::Cluster(ClusterChange::StagePlan))
@@ -566,8 +566,9 @@ fn removed_owners(state: &State) -> Vec<NodeId> {
 /// Counts the partitions whose recovery needs `node`: another owner has lost its data, and cannot
 /// get all of it back without `node`.
 ///
-/// This check cannot be part of the Raft state machine, in which all nodes must reach the same
-/// result. Older releases lack the check, so they would apply a removal that newer ones refuse.
+/// A removal is checked against this count here, not in the Raft state machine. All nodes must
+/// reach the same result there, but older releases lack the check, and would apply a removal that
+/// newer ones refuse.
 fn count_recoveries_needing(state: &State, node: NodeId) -> usize {
     let bucket_quorums = state.all_bucket_quorums();
     let remains_member = |owner| owner != node && state.member(owner).is_some();

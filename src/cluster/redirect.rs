@@ -1,5 +1,5 @@
-//! Lists the nodes that a client device can connect to. A device needs this list when its current
-//! node is about to stop, for example. [`ringfort_proto::cluster::redirect`] sorts the nodes by
+//! Lists the nodes that a client device can connect to. For example, a device needs this list when
+//! its current node is about to stop. [`ringfort_proto::cluster::redirect`] sorts the nodes by
 //! preference.
 
 use std::collections::BTreeSet;

@@ -161,7 +161,7 @@ impl Repair {
     }
 
     /// Returns the Merkle root over the buckets shared with `peer`. Returns `None` if
-    /// [`Self::shared_bucket_filter`] does, or if the partition has no Merkle tree yet.
+    /// [`Self::shared_bucket_filter`] returns `None`, or if the partition has no Merkle tree yet.
     fn merkle_root(&self, view: &View, peer: NodeId, partition: PartitionId) -> Option<MerkleRoot> {
         let is_shared = self.shared_bucket_filter(view, peer, partition)?;
         let hash = self
@@ -175,7 +175,7 @@ impl Repair {
     }
 
     /// Waits until the storage index, and with it the Merkle trees, includes all durable writes.
-    /// Only writes in flight can then make the trees of two healthy owners differ. Returns `None`
+    /// After that, the trees of two healthy owners differ only by writes in flight. Returns `None`
     /// if the index does not catch up in time. The wait is short, so that a requesting peer does
     /// not time out.
     async fn wait_for_index(&self) -> Option<()> {

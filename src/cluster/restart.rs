@@ -57,7 +57,7 @@ impl Restarts {
         }
     }
 
-    /// Restarts `node`, and returns when it has begun to stop. Refuses if client requests would
+    /// Restarts `node`. Returns once that node has begun to stop. Refuses if client requests would
     /// fail without the node, if an upgrade is in progress, or if the machine would not start
     /// again.
     pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
@@ -147,9 +147,9 @@ impl Restarts {
     }
 
     /// Restarts this machine with an incarnation number above `earlier_incarnation`, the number of
-    /// an earlier run. Does nothing if the saved number is already at least that high. Peers expect
-    /// the number to rise with each start, and ignore a process whose number is lower. They already
-    /// ignore this process, so the restart needs no safety check.
+    /// an earlier run. Peers expect the number to rise with each start, so they ignore this process
+    /// while its number is lower. Stopping an ignored process is harmless, so no safety check is
+    /// needed. Does nothing if the saved number is already at least `earlier_incarnation`.
     pub fn restart_above_incarnation(self: &Arc<Self>, earlier_incarnation: u64) {
         if self
             .cluster
@@ -182,8 +182,8 @@ impl Restarts {
     }
 
     /// Whether the cluster can serve requests without this node. This is stricter than
-    /// [`Self::check_restart`], which also allows a restart if the cluster has no spare replica
-    /// even with all nodes up.
+    /// [`Self::check_restart`], which also lets a needed node restart if the cluster has no spare
+    /// replica at all.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
         let mut other_nodes = self.cluster.serving_nodes();

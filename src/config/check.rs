@@ -354,8 +354,8 @@ pub(super) fn check_s3_folder(value: &str) -> Result<(), ValueError> {
     is_valid.then_some(()).ok_or(ValueError::S3Folder)
 }
 
-/// Checks an S3 region or access key ID. Slashes are refused, because they are the field separators
-/// in a request's signature.
+/// Checks an S3 region or access key ID. Slashes are refused, because they separate the parts of
+/// the `Credential` field in a signed request.
 pub(super) fn check_s3_region_or_key_id(value: &str) -> Result<(), ValueError> {
     let is_valid = value.len() <= 256
         && value
@@ -380,8 +380,8 @@ pub(super) fn check_bucket_names(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_backup_interval(value: &str) -> Result<(), ValueError> {
-    // Require at least ten minutes. Machines take turns to create backups, and each machine checks
-    // only once a minute whether its backup is due. That is too coarse for a shorter interval.
+    // Require at least ten minutes. Each machine checks only once a minute whether it is its turn
+    // to create a backup. That check is too infrequent for a shorter interval.
     let is_valid = units::parse_duration_ms(value)? >= 600_000;
     is_valid.then_some(()).ok_or(ValueError::BackupInterval)
 }

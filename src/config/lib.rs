@@ -169,8 +169,8 @@ impl Config {
     /// there would be lost: systemd gives the service private versions of those directories
     /// (`PrivateTmp`), and deletes them at each stop.
     ///
-    /// The installed service is recognised by its data directory. So the check also works in
-    /// `ringfort config check`, which does not run under systemd.
+    /// The installed service is recognised by its data directory, not by detecting systemd. The
+    /// check therefore also works in `ringfort config check`, which runs from a shell.
     fn has_backups_in_private_tmp(&self) -> bool {
         let is_in_tmp = ["/tmp", "/var/tmp"]
             .iter()
@@ -454,8 +454,8 @@ impl Config {
         self.value("peer_listen").parse().ok()
     }
 
-    /// The addresses at which other nodes reach this node, if they differ from
-    /// [`Self::peer_listen`].
+    /// The addresses that this node advertises to other nodes. The operator sets them if other
+    /// nodes cannot use the address in [`Self::peer_listen`]. Empty by default.
     pub fn advertised_addresses(&self) -> Vec<String> {
         self.list("advertise")
     }

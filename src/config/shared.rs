@@ -29,9 +29,9 @@ pub struct KeyGroup {
     pub keys: &'static [&'static str],
 }
 
-/// Security settings that only the system user who owns a node may change. They limit what the
-/// cluster's admins can make a machine do: which servers it calls, which files it reads and which
-/// code it runs.
+/// Security settings. Only the operating system user who owns a node may change them. They limit
+/// what the cluster's admins can make a machine do: which servers it calls, which files it reads
+/// and which code it runs.
 pub const GUARDS: KeyGroup = KeyGroup {
     name: "guards",
     keys: &[
@@ -199,8 +199,8 @@ pub fn is_pem(value: &str) -> bool {
     value.contains(PEM_START)
 }
 
-/// Removes passwords and signatures from the URLs in `value`. Returns `None` if the whole value is
-/// secret, as for `mail_password`.
+/// Removes passwords and query strings (which may hold a signature) from the URLs in `value`.
+/// Returns `None` if the whole value is secret, as for `mail_password`.
 pub fn redacted_value(key: &str, value: &str) -> Option<String> {
     if is_password(key) {
         None
@@ -211,8 +211,8 @@ pub fn redacted_value(key: &str, value: &str) -> Option<String> {
     }
 }
 
-/// Formats a value as one line for display. Passwords and signatures are removed from its URLs. PEM
-/// text is replaced by its size and fingerprints.
+/// Formats a value as one line for display. Passwords and query strings are removed from its URLs.
+/// PEM text is replaced by its size and fingerprints.
 pub fn short(value: &str) -> String {
     if !is_pem(value) {
         return redact::without_credentials(value);

@@ -1,6 +1,7 @@
-//! Adapts command-line messages for the web console. A flag becomes the matching form field. A
-//! command becomes the name of the equivalent page, followed by the command in parentheses. The
-//! command is kept because it tells the user which action on that page is meant.
+//! Rewrites messages that mention CLI flags or commands, for display in the web console. A flag
+//! becomes the label of the matching form field. A command becomes the name of the equivalent page,
+//! followed by the command in parentheses. The command tells the user which action on that page is
+//! meant.
 
 use crate::form::{self, stale};
 use crate::show;

@@ -25,8 +25,9 @@ pub struct AlarmView {
     pub summary: String,
     /// When the alarm was raised.
     pub since: String,
-    /// The cause, if it is shown outside the collapsed details. Set if the summary alone says too
-    /// little, for example because it does not name the affected token, bucket or job.
+    /// The cause, for display next to the summary. Set only if the summary alone says too little,
+    /// for example because it does not name the affected token, bucket or job. Otherwise the cause
+    /// is in `details`.
     pub cause: Option<Prose>,
     /// The first sentence of the advice.
     pub to_do: Prose,

@@ -69,9 +69,9 @@ struct AppPage {
     notice: Option<(&'static str, String)>,
     /// The lasting changes (not brief spikes) in the metrics that concern the app.
     lasting_changes: Vec<LastingChange>,
-    /// A bucket that could lose data if the app starts after a restore from a backup. The bucket is
-    /// replicated to a second cluster, which may hold newer values. The app would resume from its
-    /// older, restored state and could overwrite them.
+    /// A bucket that could lose data if the app starts now. This cluster was restored from a
+    /// backup, and replicates the bucket to a second cluster. The app would resume from its
+    /// restored state, and could overwrite newer values in the second cluster.
     endangered_bucket: Option<String>,
     charts: Charts,
     /// The calls to each function that the app exports.
@@ -88,8 +88,8 @@ struct PlanPage {
     page: Page,
     plan: Plan,
     is_applied: bool,
-    /// The package's digest, if it came from the vendor's server (the hub). Before the deployment,
-    /// the hub must confirm that it still offers the package.
+    /// The package's digest, if the package was offered by the hub (the vendor's server). Before
+    /// the deployment, the hub must confirm that it still offers the package.
     offered_sha256: Option<String>,
 }
 

@@ -124,9 +124,9 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
         .any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
 }
 
-/// Returns the media type of a file, or `None` if the file is not served. Files for developers are
-/// never served. Precompressed copies of large files (`.gz`, created with `gzip -9n`) are served
-/// only under the original file's name.
+/// Returns the media type of a file, or `None` if the file must not be served under this name. That
+/// excludes files for developers. It also excludes the precompressed copies of large files (`.gz`,
+/// created with `gzip -9n`), which are served under the original file's name.
 fn media_type(name: &str) -> Option<&'static str> {
     match name.rsplit('.').next() {
         Some("css") => Some("text/css; charset=utf-8"),

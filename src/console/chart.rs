@@ -73,7 +73,7 @@ pub struct EventMark {
     pub text: String,
 }
 
-/// The number of event marks that fit side by side. Two marks are merged if they are less than
+/// The number of event marks that fit across a chart. Two marks are merged if they are less than
 /// `1 / MARKS_MAX` of the chart's width apart.
 const MARKS_MAX: u64 = 40;
 /// The size limit for the combined text of merged marks.
@@ -364,7 +364,7 @@ mod tests {
         let path = &draw(&plot).paths[0].path;
         assert!(path.matches(['M', 'L']).count() <= 180, "{path}");
         assert!(path.contains(" 0.0L"), "{path}");
-        // A page with thirteen such lines must need less than 32 KiB for their paths.
+        // The paths of a page with thirteen such lines must fit into 32 KiB.
         assert!(path.len() * 13 < 32 * 1024, "{} bytes", path.len());
     }
 }

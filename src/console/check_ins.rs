@@ -1,6 +1,6 @@
-//! `/support/check-ins`: shows the last check-in, which is this cluster's periodic report to the
-//! hub (its vendor's server). Also shows the upgrades that the hub offers, and the status summary
-//! that a check-in sends.
+//! `/support/check-ins`: a check-in is this cluster's periodic status report to the hub (the
+//! vendor's server). The page shows the last check-in, the summary that a check-in sends, and the
+//! upgrades that the hub offers.
 
 use askama::Template;
 use axum::extract::State;

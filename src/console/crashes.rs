@@ -49,7 +49,7 @@ pub(super) struct CrashListView {
     pub(super) groups: Vec<CrashGroup>,
     /// The number of groups beyond [`GROUPS_MAX`], which are not shown.
     pub(super) more: usize,
-    /// The machines that did not respond, so that their reports may be missing.
+    /// The machines that did not respond. Their reports may be missing.
     pub(super) unheard: Vec<SilentNode>,
     /// The report files on this machine that cannot be read.
     pub(super) damaged: Vec<String>,

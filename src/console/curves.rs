@@ -126,8 +126,8 @@ impl ChartBuilder {
     }
 
     /// Draws three charts: call rate, failure rate and mean latency. Each entry of `lines` has a
-    /// label and a filter, and becomes one line in each chart. Entries without calls are omitted,
-    /// as are all entries after the sixth.
+    /// label and a filter, and becomes one line in each chart. Only the first six entries are used,
+    /// and those without calls are omitted.
     pub fn charts(&self, title: &'static str, lines: &[(&str, SeriesFilter<'_>)]) -> Charts {
         self.charts_with_extra_failures(title, lines, None)
     }
@@ -277,8 +277,8 @@ impl ChartBuilder {
     }
 
     /// Divides the chart's time span into about `period_count` periods, and sums the selected
-    /// series in each. Returns the oldest period first. There are fewer periods if samples are
-    /// scarce.
+    /// series in each. Returns the oldest period first. A period is at least one sampling interval
+    /// long, so a short history gives fewer periods.
     fn periods(&self, filter: SeriesFilter<'_>, period_count: u64) -> Vec<Period> {
         let mut periods = self
             .snapshot

@@ -128,9 +128,9 @@ pub fn key_from_query(query: &Query) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| NodeError::from(error).into())
 }
 
-/// Converts an error to an HTTP error. If a conditional write failed, uses `conflict_message` as
-/// the message. The default message would confuse the user, who does not know that the console
-/// added a condition.
+/// Converts an error to an HTTP error. If a conditional write failed, the message is
+/// `conflict_message`. The default message is about a failed condition, and the user does not know
+/// that the console made the write conditional.
 pub fn explain_conflict(error: NodeError, conflict_message: &str) -> Problem {
     if !is_conflict(&error) {
         return error.into();

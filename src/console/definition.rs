@@ -78,9 +78,10 @@ impl FieldNames {
         self.parse_edited_form(form, &Fields::default())
     }
 
-    /// Like [`Self::parse_form`], but an unchanged field keeps its exact stored text. The submitted
-    /// text may differ from it, because this parser trims spaces and a browser's input field drops
-    /// line breaks. Both can be significant, for example in the name of a spreadsheet column.
+    /// Like [`Self::parse_form`], but a field that the user did not change keeps its exact stored
+    /// text. Otherwise the text could lose its line breaks, which a browser's input field drops,
+    /// and its outer spaces, which this parser trims. Both can be significant, for example in the
+    /// name of a spreadsheet column.
     pub fn parse_edited_form<T: DeserializeOwned>(
         &self,
         form: &Form,

@@ -1,6 +1,6 @@
-//! Renders a console page from within another request (the *original request*), with the rights of
-//! that request's caller. Live updates and refused form submissions use this module. It calls the
-//! page's normal handler, so the result is exactly what a reload would show.
+//! Renders a console page while another request (the *original request*) is being handled. This is
+//! needed for live updates, and to show a refused form again. The page's normal handler is called
+//! with the rights of the original caller, so the result is exactly what a reload would show.
 
 use std::sync::Arc;
 

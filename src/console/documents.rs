@@ -89,8 +89,7 @@ struct DocumentPage {
     may_change: bool,
     /// The listed versions, in the order in which they take effect.
     versions: Vec<VersionView>,
-    /// The version that the "Older versions" link opens: the newest version that precedes the
-    /// listed ones.
+    /// The target of the "Older versions" link: the newest version before those in `versions`.
     older_version: Option<u64>,
     /// The version that the diff and the editor show.
     selected: Option<VersionView>,
@@ -515,10 +514,10 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
 /// Returns the version number that a change must be conditional on. This is normally
 /// `seen_version`, the number that the form was rendered with.
 ///
-/// If a newer version has been staged since then, returns 0. That number means "the document must
-/// not exist", so the change fails with a conflict. Passing `seen_version` would not be enough: the
-/// Raft state machine accepts the current version as a base even if a staged version exists. The
-/// staged version would then later override the change without the user's knowledge.
+/// If a newer version has been staged since then, returns 0 to force a conflict: 0 means "the
+/// document must not exist". Returning `seen_version` could let the change succeed, because the
+/// Raft state machine accepts the current version as a base even if a staged version exists. When
+/// the staged version took effect, it would then override the user's change without warning.
 fn effective_base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
     let state = node.control.state();
     let now_ms = node.cluster.earliest_time_ms();
@@ -544,9 +543,9 @@ pub async fn change(
 ) -> HandlerResult {
     let name = name_of(&uri)?;
 
-    // Handle the form for one routing rule before the call to `with_conflict_check`. For this form,
-    // the middleware has already run a staleness check, and has made the write conditional on the
-    // state that it checked. That condition must not be replaced.
+    // The form for one routing rule must not go through `with_conflict_check`. The middleware has
+    // already checked that this form is not stale, and has made the write conditional on the state
+    // that it checked. `with_conflict_check` would replace that state with a newer, unchecked one.
     if name == routes::DOCUMENT_NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &context, &form)).await;
     }

@@ -105,8 +105,8 @@ impl FleetsPage {
     }
 
     /// Builds the new fleet definition from the form. Fields that the user did not change keep
-    /// their stored values. Parsing the submitted text could alter those values: the form shows the
-    /// write quota (`volume`) rounded, and the parser trims the access patterns.
+    /// their stored values. Their submitted text may not match those values exactly, because the
+    /// form rounds the write quota (`volume`), and the parser trims the access patterns.
     fn edited_definition(&self, form: &Form) -> Result<Document, Problem> {
         let mut definition = parse_definition(form)?;
         let Some(fleet) = &self.fleet else {

@@ -126,8 +126,8 @@ impl FromIterator<(String, String)> for Form {
 }
 
 impl Form {
-    /// Reads a form for the rescue console. The size limit is small, because no node is running to
-    /// track the memory use.
+    /// Reads a form for the rescue console. The size limit is small, because the rescue console
+    /// lacks the node's accounting of request memory.
     pub async fn read_small(headers: &HeaderMap, body: Body) -> Result<Self, Problem> {
         check_media_type(headers)?;
         let bytes = body::read_small(body, RESCUE_BYTES_MAX).await?;

@@ -162,10 +162,9 @@ struct LinkPage {
     action_url: String,
 }
 
-/// `GET /sign-in/link/{code}`: signs the user in if they opened the link directly. Any other
-/// request gets a page with a confirmation button. The button stops a mail scanner or chat preview
-/// from using up the link. It also stops another site from signing the user in to an attacker's
-/// account.
+/// `GET /sign-in/link/{code}`: signs the user in if they opened the link directly. Otherwise shows
+/// a page with a confirmation button. Without the button, a mail scanner or chat preview could use
+/// up the one-time link, and another site could sign the user in to an attacker's account.
 pub async fn open_link(
     State(node): State<Node>,
     context: RequestContext,

@@ -224,8 +224,8 @@ fn covered_period(log_query: &LogQuery, page: &LogPage) -> Option<RangeInclusive
     let first_ms = page.lines.first()?.record.stamp.ms();
     let last_ms = page.lines.last()?.record.stamp.ms();
 
-    // Round down to whole minutes. Live updates resend the page whenever its HTML changes, so with
-    // an exact time they would resend it even without new lines.
+    // Round the current time down to whole minutes. A live page is resent whenever its HTML
+    // changes. With the exact time, the HTML would change at every update, even without new lines.
     let now_ms = WallTime::now().as_millis() / MINUTE_MS * MINUTE_MS;
     let upper_bounds_ms = [
         log_query.search.until_ms,

@@ -1,6 +1,6 @@
-//! `/manual/`: serves the pages of `ringfort-manual` without a sign-in. The handlers take no state,
-//! so they reveal nothing about the cluster. The rescue console uses the same handlers when a node
-//! cannot start.
+//! `/manual/`: serves the pages of `ringfort-manual` without a sign-in. The handlers have no access
+//! to the node, so they reveal nothing about the cluster. The rescue console, which runs when a
+//! node cannot start, uses the same handlers.
 
 use axum::extract::Request;
 use axum::http::StatusCode;

@@ -103,8 +103,8 @@ struct MembersPage {
     filter: MemberFilter,
     may_invite: bool,
     join_commands: Option<JoinCommands>,
-    /// The preselected number of invites. It is normally one. A single-machine cluster gets two, so
-    /// that the cluster grows to three machines.
+    /// The preselected number of invites: two for a single-machine cluster, so that it grows to
+    /// three machines, and one for any other cluster.
     default_invite_count: usize,
     success_message: &'static str,
 }
@@ -161,8 +161,8 @@ pub enum Tone {
     Bad,
 }
 
-/// How an indicator presents a machine's age, which here is the time since the machine last went up
-/// or down.
+/// How an indicator presents a machine's age, that is, the time since the machine last went up or
+/// down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AgeMeaning {
     /// The machine is up, so the age is its uptime.
@@ -240,7 +240,7 @@ pub struct MemberRow {
     is_reachable: bool,
     /// A sentence that explains why the machine owns no partitions yet, if it is waiting for them.
     waiting_reason: Option<String>,
-    /// Whether the machine is down or stopped. Its last status report is then outdated.
+    /// Whether the machine is down or stopped. If so, its last status report is outdated.
     is_down: bool,
     /// Whether the machine was just admitted to the cluster, and has not sent a message yet.
     is_arriving: bool,
@@ -415,9 +415,8 @@ fn members_view(node: &Node, filter: &MemberFilter) -> MembersView {
 
 /// Builds the view of the page that `filter` selects. `all_rows` must be sorted by id.
 fn view_from_rows(mut all_rows: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
-    // Warn about a machine that listens only on loopback addresses, but only if another machine is
-    // reachable from other hosts. If all machines are loopback-only, that is probably intended:
-    // they share a host or run behind proxies.
+    // Warn about a loopback-only machine only if some other machine accepts remote connections. If
+    // no machine does, that is probably intended: the machines share a host or run behind proxies.
     if all_rows.iter().any(|row| row.is_reachable) {
         for row in all_rows.iter_mut().filter(|row| row.is_loopback_only) {
             row.needs_attention = true;
@@ -534,7 +533,7 @@ fn page_links(rows: &[MemberRow], first_index: usize, filter: &MemberFilter) -> 
         return None;
     }
 
-    // A page's URL contains the id of the last row on the previous page.
+    // Paging uses a cursor: a page's URL holds the id of the row just before the page.
     let url_starting_at = |index: usize| {
         let previous_row = index.checked_sub(1).and_then(|index| rows.get(index));
         format!(
@@ -600,8 +599,9 @@ pub async fn invite(
     })
 }
 
-/// Returns a note that a page lacks the data of removed machines, or `None` if no machine was
-/// removed. `data_name` names the missing data, such as "logs".
+/// Returns a note for pages that combine data from all machines. It says that the data of removed
+/// machines is missing. `data_name` names that data, such as "logs". Returns `None` if no machine
+/// was removed.
 pub fn removed_machines_note(node: &Node, data_name: &str) -> Option<String> {
     const NAMES_MAX: usize = 5;
 

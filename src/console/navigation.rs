@@ -22,7 +22,7 @@ pub enum Section {
 }
 
 /// A link in the navigation. For a tab or a subpage, `name` must equal the title of the linked
-/// page.
+/// page, because `Tabs::of` finds the current tab by that title.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MenuEntry {
     pub name: &'static str,
@@ -99,8 +99,8 @@ const TABS: [MenuEntry; 24] = [
     entry(Section::Settings, "Tokens", "/settings/tokens", Need::Admin),
 ];
 
-/// Less frequently used pages without a tab of their own, each with the name of its parent tab.
-/// Most settings pages are neither here nor in [`TABS`], because `/settings` links to them.
+/// The subpages (rarely used pages without a tab of their own), each with the name of its parent
+/// tab. Most settings pages are neither subpages nor [`TABS`]: `/settings` links to them.
 const SUBPAGES: [(&str, MenuEntry); 6] = [
     (
         "Machines",

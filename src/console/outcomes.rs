@@ -17,8 +17,7 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
 
-/// The number of series per page. Series that were active in the last hour are listed before
-/// inactive ones. Within each of these two groups, series that count failures come first.
+/// The number of series per page.
 const ROWS_PER_PAGE: usize = 50;
 
 #[derive(Template)]
@@ -33,7 +32,7 @@ struct OutcomesPage {
     range: Range,
     view: OutcomesView,
     charts: Charts,
-    /// A note that the charts lack the data that removed machines had recorded.
+    /// A note that the charts lack the data of machines that were removed from the cluster.
     removed_machines_note: Option<String>,
     /// The series on this page, each with its sparkline.
     rows: Vec<(SeriesView, Sparkline)>,
@@ -69,6 +68,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let mut view = snapshot.view.clone();
     view.changes.retain(|change| is_selected(&change.series));
     view.series.retain(|row| is_selected(&row.series));
+    // List the series that were active in the last hour first. Among both the active and the
+    // inactive series, those that count failures come first.
     ringfort_base::sort::by_key(&mut view.series, |row| {
         (row.last_hour == 0.0, !row.series.is_failure())
     });

@@ -39,8 +39,8 @@ mod workload;
 
 /// The maximum number of machines that are shown as tiles. Machines that need attention come first.
 const TILES_MAX: usize = 12;
-/// How many causes of the cluster's health status are listed under the health summary. More would
-/// push the machine tiles off the first screen. A link leads to the remaining causes.
+/// How many of `verdict.causes` (the reasons for the health status) are listed. More would push the
+/// machine tiles off the first screen. A link leads to the remaining causes.
 const CAUSES_SHOWN: usize = 1;
 /// The timeout for collecting the machines' device counts. It is short, because the page must load
 /// promptly even when a machine hangs.
@@ -56,8 +56,8 @@ struct OverviewPage {
 }
 
 struct OverviewView {
-    /// The software vendor's requests and offers that await an operator's decision. The vendor can
-    /// request a support bundle, and offer new versions.
+    /// What the software vendor has sent for an operator to decide: requests for a support bundle,
+    /// and offers of new versions.
     pending_vendor_decisions: PendingDecisions,
     /// The cluster's overall health, with its causes.
     verdict: Verdict,
@@ -75,8 +75,8 @@ struct OverviewView {
     software_update: Option<RolloutView>,
     /// Whether this machine listens on loopback addresses only.
     is_loopback_only: bool,
-    /// Advice on how to make the cluster fault tolerant, and the path of the page on which to
-    /// follow it. `None` if the cluster can survive a machine failure, or already lacks a quorum.
+    /// Advice on how to make the cluster fault tolerant, as (text, path of the page to act on).
+    /// `None` if the cluster can survive a machine failure, or already lacks a quorum.
     redundancy_advice: Option<(String, String)>,
     is_single_machine: bool,
     /// The name of a bucket that has only one replica, if there is such a bucket.
@@ -84,7 +84,7 @@ struct OverviewView {
     tiles: Vec<MachineTile>,
     hidden_machine_count: usize,
     totals: Totals,
-    /// A note that the charts lack the data that removed machines had recorded.
+    /// A note that the charts lack the data of machines that were removed from the cluster.
     removed_machines_note: Option<String>,
     charts: Charts,
 }
@@ -142,8 +142,8 @@ struct Totals {
     disk_forecast: String,
 }
 
-/// The setup checklist of a new cluster. It is hidden once the cluster is in use, and both backups
-/// and alarm emails are configured.
+/// The setup checklist of a new cluster. It is hidden once the cluster has a bucket, a token, data,
+/// automatic backups and alarm emails.
 struct SetupChecklist {
     /// The name of the first bucket, if there is one.
     first_bucket_name: Option<String>,
@@ -227,8 +227,7 @@ async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
     chart_builder.marks = machine_charts::event_marks(&activity);
     let mut machine_charts = TimeSlots::of(&activity, range, WallTime::now().as_millis())
         .charts(&activity, &machine_names);
-    // Drop the request rate chart. The charts in `Workload` already show that rate, with a separate
-    // line for the app's calls.
+    // Drop the request rate chart, because the charts in `Workload` already show that rate.
     machine_charts.retain(|chart| chart.id != "chart-rate");
 
     let fault_tolerance = node.ring.fault_tolerance();

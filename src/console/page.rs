@@ -122,9 +122,9 @@ impl Theme {
     }
 }
 
-/// A request or response extension that marks a page as a snapshot: a one-time view, such as the
-/// result of a form. Holds the URL under which the page is shown. A snapshot has no live updates,
-/// because an update would replace the one-time view with the usual content of that URL.
+/// A request or response extension that marks a page as a snapshot, and holds the URL at which the
+/// page is shown. A snapshot is a page with one-time content, such as the result of a form. It gets
+/// no live updates, because they would replace that content with the URL's usual page.
 #[derive(Debug, Clone)]
 pub struct SnapshotUrl(pub String);
 
@@ -176,9 +176,9 @@ impl RequestContext {
         }
     }
 
-    /// Makes the caller's changes conditional on the current cluster metadata (optimistic
-    /// concurrency control). This closes the race between a handler's checks and its write. The
-    /// write fails if somebody else has meanwhile edited the same resource or taken the same name.
+    /// Records the current cluster metadata as the base of the caller's changes (optimistic
+    /// concurrency control). Call this before a handler's checks. The handler's write then fails if
+    /// somebody else has meanwhile edited the same resource or taken the same name.
     pub async fn with_conflict_check(self, node: &Node) -> Self {
         node.control.catch_up_if_possible().await;
         Self {
@@ -231,8 +231,8 @@ pub struct Page {
     /// Whether all running machines are drained, which leaves a load balancer without a target. A
     /// drained machine tells devices to use other machines.
     pub is_all_drained: bool,
-    /// The active alarms. The most severe come first, except that a cause precedes its
-    /// consequences.
+    /// The active alarms, the most severe first. However, an alarm that causes another alarm always
+    /// precedes it.
     pub alarms: Vec<Alarm>,
     /// The paths of the tabs for features that this cluster does not use.
     pub unused_tab_paths: Vec<&'static str>,
@@ -249,9 +249,9 @@ impl Page {
         title: impl Into<String>,
     ) -> Self {
         let may_observe = context.caller.may(Need::Observe) && !context.caller.is_limited();
-        // Do not show a caller as signed in if their token gives access to no page, as with a
-        // device. Always show a user with a browser session, who needs the user menu to sign out or
-        // to change the password.
+        // A token that gives access to no page, such as a device's token, is not shown as signed
+        // in. A user with a browser session always is, because that user needs the user menu to
+        // sign out or to change the password.
         let shows_user = may_observe || context.caller.via == Via::Session;
         Self {
             title: title.into(),
@@ -363,7 +363,8 @@ impl Page {
         )
     }
 
-    /// Returns the most severe alarm, even if it is the consequence of a less severe one.
+    /// Returns the most severe alarm. This need not be the first of `alarms`, where a less severe
+    /// cause may precede it.
     pub fn worst(&self) -> Option<&Alarm> {
         self.alarms.iter().min_by_key(|alarm| alarm.severity)
     }
@@ -440,18 +441,18 @@ pub fn to_html(template: &impl Template) -> Result<String, Problem> {
     })
 }
 
-/// Renders the result of a form as a snapshot (a page without live updates). The middleware then
-/// redirects the browser to `url` to show it. By default, a result is shown at the URL of the page
-/// that contained the form.
+/// Renders the result of a form, and makes the middleware show it at `url` as a snapshot (a page
+/// without live updates). With plain `render`, the result appears at the URL of the page that
+/// contained the form.
 pub fn render_at_url(url: String, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(SnapshotUrl(url));
     Ok(response)
 }
 
-/// Refuses a form submission, and shows `problem` on `template` instead of on the form's usual
-/// page. The middleware inserts the message. Use this function if the user needs an extra control
-/// to correct the input, such as a confirmation check box.
+/// Refuses a form submission, and renders `template` in place of the form's usual page. The
+/// middleware inserts the message of `problem`. Use this function if the user needs an extra
+/// control to correct the input, such as a confirmation check box.
 pub fn refuse_on_page(problem: Problem, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(Refused(problem));
@@ -580,8 +581,8 @@ pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedReques
         )));
     }
 
-    // After signing in, a user lands on `/` by default. A user of the deployed app's web pages may
-    // lack access to `/`, so redirect that user to the app.
+    // After signing in, a user lands on `/` by default. If the user may not open `/` but may use
+    // the deployed app's web pages, redirect to the app.
     let is_app_user = request
         .caller
         .as_ref()

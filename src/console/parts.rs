@@ -1,9 +1,9 @@
 //! Reusable page fragments: the parts of the layout, and the most frequently used macros of
 //! `parts.html`. Each fragment is a separate askama template.
 //!
-//! askama inlines a layout into every page, and a macro into every call site. A separate template
-//! is compiled only once, which keeps the binary small. Each fragment escapes its own values, so
-//! its output is [`HtmlSafe`].
+//! askama inlines a layout into every page, and a macro into every call site. A separate template,
+//! by contrast, is compiled only once, which keeps the binary small. Each fragment escapes its own
+//! values, so its output is [`HtmlSafe`].
 
 use askama::Template;
 use askama::filters::{HtmlSafe, Safe};
@@ -68,8 +68,8 @@ pub fn ranges(url_prefix: &str, range: Range) -> RangeButtons<'_> {
     RangeButtons { url_prefix, range }
 }
 
-/// A list item for a sustained change in the request metrics, with advice on what to do. Such
-/// changes are listed as the causes of the cluster's health status.
+/// A list item that explains the cluster's health status. It describes one sustained rise or drop
+/// in the request metrics, with advice on what to do.
 #[derive(Template)]
 #[template(path = "parts/cause.html")]
 pub struct Cause<'a> {

@@ -1,6 +1,6 @@
-//! `/presence`: shows which devices are online. A device reports its presence (online status) under
-//! an id in a bucket. The page has two views. One lists the online ids, with the machines that
-//! receive their reports. The other lists the ids that have departed (gone offline).
+//! `/presence`: shows which devices are online. A device reports that it is online under a name in
+//! a bucket, its presence id. The page has two views. One lists the ids that are online, and the
+//! machines that receive their reports. The other lists departures: ids that have gone offline.
 
 use askama::Template;
 use axum::extract::State;
@@ -32,9 +32,9 @@ struct PresencePage {
     /// One page of the recent departures.
     departures: Vec<Departure>,
     departure_count: u64,
-    /// The patterns that extract a device id from this bucket's presence ids, such as
-    /// `online/{id}/`. Each is paired with the name of its fleet (group of devices). Empty if the
-    /// caller may not see fleets.
+    /// The (fleet name, pattern) pairs for this bucket. A fleet is a group of devices. Its pattern,
+    /// such as `online/{id}/`, extracts the device id from a presence id. Empty if the caller may
+    /// not see fleets.
     fleet_patterns: Vec<(String, IdPattern)>,
     /// The URL of this page, with only the parameters `bucket` and `prefix`.
     base_url: String,
@@ -58,8 +58,8 @@ impl PresencePage {
         device_links
     }
 
-    /// Whether any id reports its presence to several machines. The per-machine counts then add up
-    /// to more than the total.
+    /// Whether the per-machine counts add up to more than the total. This happens if the same
+    /// presence id is reported to several machines.
     fn machine_counts_overlap(&self) -> bool {
         self.online_listing
             .machines

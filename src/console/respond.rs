@@ -5,7 +5,8 @@
 //!   preserved.
 //! - An edit form (HTML attribute `data-edit`) is refused if it is stale, that is, if the stored
 //!   values have changed since the form was shown.
-//! - A page returned for a `POST` is delivered through a redirect (Post/Redirect/Get).
+//! - If a handler answers a `POST` with a page, the page is stored and the browser is redirected to
+//!   it (Post/Redirect/Get).
 //! - A link to a page that the caller may not open becomes plain text.
 
 use std::sync::Arc;
@@ -39,8 +40,8 @@ const VALUE_EDIT_FIELD: &str = "_value_edit";
 /// The query parameters that select a success message. They are removed from the URL in
 /// [`PAGE_FIELD`], so that an old success message does not appear beside a new refusal.
 const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "gone"];
-/// The maximum number of attempts to save an edit. Retries are rare: a conflicting change must
-/// arrive in the milliseconds between the staleness check and the write.
+/// The maximum number of attempts to save an edit. Retries are rare. One is needed only if a
+/// conflicting change arrives in the milliseconds between the staleness check and the write.
 const EDIT_ATTEMPTS_MAX: usize = 3;
 
 /// The state that the middleware shares between requests.
@@ -120,8 +121,8 @@ impl Responder {
             return postprocess_response(response, &original_request.context).await;
         };
 
-        // Show the error of a refused `GET` on a form only if the user can correct the request
-        // there. The two such cases are an invalid filter and a refused download.
+        // Show the error on the page with the form only if the user can correct the request there:
+        // for an invalid filter or a refused download. Any other error gets the error page.
         let is_invalid = matches!(
             problem.status,
             StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY
@@ -224,8 +225,8 @@ impl Responder {
 
     /// Runs the handler of an edit form, unless the form is stale. If a concurrent change arrives
     /// after the staleness check, the write fails, and both the check and the handler are retried.
-    /// A duplicate submission of an edit that has succeeded is not refused as stale, but gets the
-    /// same redirect again.
+    /// If a successful edit is submitted twice, the duplicate gets the same redirect as the
+    /// original.
     async fn run_edit(
         &self,
         original_request: &OriginalRequest,
@@ -290,9 +291,9 @@ impl Responder {
         })
     }
 
-    /// Checks that the form is not stale, by rendering the page at `page_url` again. Returns the
-    /// cluster metadata from just before that rendering. The edit must be made conditional on the
-    /// returned metadata.
+    /// Checks that the form is not stale: renders the page at `page_url` again, and compares its
+    /// form with the submission. Returns the cluster metadata from just before the rendering. The
+    /// caller must make its write conditional on that metadata.
     async fn check_edit(
         &self,
         original_request: &OriginalRequest,
@@ -334,8 +335,9 @@ impl Responder {
             return Err(problem.into());
         };
 
-        // Add the hidden fields before filling in the submitted values. The digests for the
-        // staleness check must be computed from the stored values, not the submitted values.
+        // Add the hidden fields before filling in the submitted values. One hidden field holds
+        // digests of the form's values for the staleness check, and these must describe the stored
+        // values.
         let page_html = postprocess_page(
             &page_html,
             &RequestContext {
@@ -437,9 +439,9 @@ pub fn postprocess_page(page_html: &str, context: &RequestContext) -> Result<Str
             hidden_fields += &hidden_input(VALUE_EDIT_FIELD, "");
         }
 
-        // Turn autocomplete off. With autocomplete, the Back button would restore outdated input
-        // into a freshly loaded form. That form's hidden fields are up to date, so it would pass
-        // the staleness check and undo somebody's change.
+        // Turn autocomplete off. Otherwise, after Back, the browser would fill old input into the
+        // reloaded form. The form's hidden fields would be current, so the old input would pass the
+        // staleness check and undo somebody's change.
         if is_edit_form || has_version_field {
             document[form.element].set_attr("autocomplete", "off");
         }

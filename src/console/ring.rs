@@ -128,8 +128,8 @@ struct RingPageView {
     summary_css_class: &'static str,
     /// A summary of the health of all partitions.
     summary: String,
-    /// The number of partitions in each health state. A partition's health can differ between
-    /// buckets; the worst state is counted.
+    /// The number of partitions in each health state. If a partition's health differs between
+    /// buckets, the partition counts under its worst state.
     health_counts: HealthCounts,
     are_all_machines_up: bool,
     /// Each machine's share of the partitions, and its style in the diagram.
@@ -324,8 +324,8 @@ impl RingPageView {
     }
 }
 
-/// Describes a partition. Lists only its first `replica_count_max` owners, because a bucket with
-/// `n` replicas uses only the first `n` owners.
+/// Describes a partition, with only its first `replica_count_max` owners. No bucket uses the later
+/// owners, because a bucket with `n` replicas is stored on the first `n`.
 fn describe_partition(
     partition: &PartitionView,
     replica_count_max: usize,

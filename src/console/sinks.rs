@@ -1,6 +1,7 @@
 //! `/sinks`: lists and edits sinks. A sink sends each data change in its buckets to another system,
-//! as an event. A sink's page shows its dead-letter queue, whose events are called parked. The page
-//! also shows hourly counts of delivered, waiting, parked and dropped changes (`hourly_balance`).
+//! as an event. An event that cannot be delivered may be parked, that is, moved to a dead-letter
+//! queue. A sink's page shows that queue, and hourly counts of delivered, waiting, parked and
+//! dropped events (`hourly_balance`).
 
 use std::collections::BTreeSet;
 
@@ -257,8 +258,8 @@ impl SinksPage {
         })
     }
 
-    /// Returns the buckets that get a checkbox. The sink's current buckets are always included. A
-    /// bucket without a checkbox would be missing from the submitted form, and so be removed from
+    /// Returns the buckets that get a checkbox. The sink's current buckets always get one.
+    /// Otherwise they would be missing from the submitted form, and saving would remove them from
     /// the sink.
     fn offered_buckets(&self) -> BTreeSet<&String> {
         self.eligible_buckets

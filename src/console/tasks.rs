@@ -1,6 +1,6 @@
-//! `/tasks`: manages scheduled tasks. The list page shows all tasks, and the client programs that
-//! run them. Each task's page shows its run history (`ledger`). Both pages have a form to define a
-//! task.
+//! `/tasks`: manages scheduled tasks. The list page shows all tasks, and the external programs that
+//! execute tasks. Each task's page shows its run history (`ledger`). Both pages have a form to
+//! define a task.
 
 use crate::form;
 use askama::Template;

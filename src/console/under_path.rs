@@ -69,10 +69,10 @@ fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> 
     HeaderValue::try_from(format!("{prefix}{location}").into_bytes()).ok()
 }
 
-/// Adds the prefix to each HTML attribute value that starts with `/`. Page text and the values and
-/// placeholders of form fields stay unchanged, because they may be user data: a prefix in a field's
-/// value would be saved with the form. Only the `next` field gets the prefix, because it holds the
-/// form's return path.
+/// Adds the prefix to each HTML attribute value that starts with `/`. Text, and the `value` and
+/// `placeholder` attributes, stay unchanged because they may hold user data. A prefix in a field's
+/// value would be saved with the form. The one exception is the value of the `next` field, which is
+/// the form's return path and does get the prefix.
 fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;
@@ -94,8 +94,8 @@ fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
             .iter()
             .any(|attribute| text_before_url.ends_with(attribute));
 
-        // A rejected form is rendered again with its submitted return path. That path already has
-        // the prefix.
+        // Avoid prefixing a return path twice. A rejected form is rendered again with its submitted
+        // return path, which already has the prefix.
         let text_after_slash = text.get(segment_end..).unwrap_or_default();
         let has_prefix = text_after_slash
             .strip_prefix(prefix.trim_start_matches('/'))

@@ -68,7 +68,8 @@ fn boundary(headers: &HeaderMap) -> Option<String> {
 /// read the body directly, it would buffer all incoming data without a limit.
 struct ParserInput {
     chunks: BodyChunks,
-    /// The slot from which the parser takes its next chunk. `Some(None)` marks the end of the body.
+    /// The slot from which the parser takes its next chunk. `None` means that no chunk is ready,
+    /// and `Some(None)` marks the end of the body.
     next_chunk: Arc<Mutex<Option<Option<Bytes>>>>,
     /// How many more bytes the parser may consume.
     bytes_left: usize,

@@ -1,9 +1,9 @@
 //! Maintains a second copy of the control state (the cluster's replicated metadata) in snapshot
 //! format. The file is next to the control directory, which holds the Raft log and snapshot.
 //!
-//! The copy preserves ids, such as bucket ids, if a log entry is lost. An id is not stored in its
-//! log entry: it is taken from a counter when the entry is applied. The lost entry may have
-//! advanced that counter, so the remaining log does not determine the ids of later buckets.
+//! The copy preserves ids, such as bucket ids, if a Raft log entry is lost. The log does not store
+//! ids: each id is taken from a counter when its entry is applied. A lost entry may have advanced
+//! that counter, so replaying the remaining log could give later buckets the wrong ids.
 //!
 //! The copy is written whenever ids or members change, after each change by an operator, with each
 //! snapshot, and when Raft shuts down.
@@ -165,7 +165,8 @@ impl CopyWriter {
     }
 }
 
-/// Whether the state has a change that must survive a repair from the copy.
+/// Whether the copy must be rewritten, because a repair from the `old` state would lose an
+/// important change in `new`.
 fn has_essential_change(old: &StateView, new: &StateView) -> bool {
     old.membership != new.membership
         || old.state.id_counters() != new.state.id_counters()

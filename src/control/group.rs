@@ -70,16 +70,16 @@ const LOG_ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 64;
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further commands are rejected with HTTP 503.
 const PENDING_PROPOSALS_MAX: usize = 256;
-/// openraft's leader lease: how long a voter refuses votes after a message from the leader. It is
-/// shorter than `CONTROL_LEASE`, during which a voter refuses pre-votes. So a voter that has
-/// granted a pre-vote does not refuse the following vote because of this lease.
+/// openraft's leader lease: how long a voter refuses votes after a message from the leader. A voter
+/// refuses pre-votes for the longer `CONTROL_LEASE`. So by the time it grants a pre-vote, this
+/// lease has expired, and cannot block the vote that follows.
 const OPENRAFT_LEASE: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, including the voter's disk sync. openraft requires this
 /// timeout to be shorter than `OPENRAFT_LEASE`.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(590);
-/// The upper limit of an extended wait for this node to catch up. A wait is extended past its
-/// timeout only while large entries are still arriving. Even a slow link delivers about 1 MB within
-/// this limit.
+/// The longest time to wait for this node to catch up with the leader. While large entries are
+/// still arriving, a wait continues past its normal timeout, up to this limit. Even a slow link
+/// delivers about 1 MB in this time.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The timeout for a snapshot chunk. For the last chunk, it includes installing the snapshot.
 const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -114,8 +114,8 @@ struct Inner {
     state_view: watch::Receiver<StateView>,
     election_timer: Mutex<ElectionTimer>,
     leader_contact: Mutex<LeaderContact>,
-    /// The ballot (term and leader) under which this process has logged `Command::BeginBranch`. A
-    /// leader logs that command once per ballot. The command holds a random id, by which nodes
+    /// The ballot (term and leader) under which this process last logged `Command::BeginBranch`. A
+    /// leader logs that command once per ballot, with a random id. Nodes compare these ids to
     /// detect diverged logs; see [`divergence`].
     branch_ballot: tokio::sync::Mutex<Option<Ballot>>,
     peer_histories: Mutex<PeerHistories>,
@@ -462,8 +462,8 @@ impl Inner {
         is_leader.then(|| metrics.vote.into())
     }
 
-    /// If this node is the sole voter, waits until it has applied its whole log. All of a sole
-    /// voter's log is committed. Any other node returns at once.
+    /// If this node is the sole voter, waits until it has applied its whole log. Such a node needs
+    /// no peers to commit its entries. Any other node returns at once.
     async fn wait_until_applied_if_sole_voter(&self) -> Result<(), JournalError> {
         let read_members =
             |state: &OpenraftState| Members::from(state.membership_state.effective().membership());

@@ -39,7 +39,8 @@ pub type CallFuture<'a> =
     Pin<Box<dyn Future<Output = Result<Vec<u8>, TransportError>> + Send + 'a>>;
 
 /// The transport between Raft nodes. [`RaftTransport::call`] delivers a request to
-/// `Group::handle_request` on the peer. The peer identifies the sender by its certificate.
+/// `Group::handle_request` on the peer. The sender's certificate tells the peer who sent the
+/// request.
 pub trait RaftTransport: Send + Sync + 'static {
     fn call(&self, to: NodeId, body: Vec<u8>, timeout: Duration) -> CallFuture<'_>;
 }

@@ -53,8 +53,8 @@ const APPEND_REQUEST_BYTES_MAX: usize = 64 * 1024;
 /// The retry interval for an entry on a full disk.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The segment sizes of the Raft log's journal. Commands are small and rare, so the segments are
-/// small too. `FIRST_SEGMENT_BYTES` is the size of the user data journal's first segment.
+/// The segment sizes of the Raft log's journal. Commands are small and rare, so no segment is
+/// larger than the first segment of the user data journal (`FIRST_SEGMENT_BYTES`).
 pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
     first_segment_bytes: FIRST_SEGMENT_BYTES / 4,
     later_segment_bytes: FIRST_SEGMENT_BYTES,
@@ -159,9 +159,9 @@ impl Log {
         self.cache.lock().ballot
     }
 
-    /// If this node was the leader, forces it to win a new election before it leads again. The
-    /// reason is that its journal may have been rolled back. If the node resumed leading in the old
-    /// term, it could reuse the term and indexes of lost entries for different entries.
+    /// If this node was the leader, forces it to win a new election before it leads again. Its
+    /// journal may have been rolled back and lost entries. If it resumed leading in the old term,
+    /// it could write different entries with the same term and indexes.
     pub fn resign_leadership(&self) {
         let mut cache = self.cache.lock();
         if let Some(ballot) = &mut cache.ballot
@@ -220,8 +220,8 @@ impl Log {
     /// Reserves disk space for a command of `command_bytes`. Returns whether that succeeded, or
     /// `None` if the journal is closed.
     pub async fn reserve_space(&self, command_bytes: usize) -> Option<bool> {
-        // Also reserve space for a commit index record, and for the marker that an idle journal
-        // writes after its last group commit.
+        // The overhead covers a commit index record, and the marker that an idle journal writes
+        // after its last group commit.
         const OVERHEAD_BYTES: usize = 4096;
         self.journal
             .reserve(command_bytes + OVERHEAD_BYTES)
@@ -380,8 +380,8 @@ impl RaftLogStorage<RaftTypes> for Log {
         Ok(self.cache.lock().last_committed.map(Into::into))
     }
 
-    /// Waits until the entries are durable, and then runs `callback`. Returning earlier would gain
-    /// nothing, because openraft does nothing else until the callback has run.
+    /// Writes the entries, waits until they are durable, and then runs `callback`. Returning
+    /// earlier would gain nothing, because openraft does nothing else until the callback has run.
     async fn append<I>(
         &mut self,
         entries: I,

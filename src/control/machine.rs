@@ -146,7 +146,8 @@ impl StateMachine {
                 let previous_audit_seqs = [AuditChain::All, AuditChain::Sessions]
                     .map(|chain| (chain, state.audit_chain(chain).head().seq));
 
-                // The new state shares the parts that the command does not change.
+                // `make_mut` may clone the state. The clone shares the parts that the command does
+                // not change.
                 let result = Arc::make_mut(state).apply_entry(entry.log_id.index, command);
 
                 if self.is_replay_finished.load(Ordering::Relaxed) {
@@ -289,9 +290,9 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
 impl StateMachine {
     /// Stores a snapshot from the leader, and replaces the state with it.
     ///
-    /// The snapshot may come from a log that has diverged from this node's, and may use a local
-    /// bucket's id for a different bucket. In that case, this method stores the snapshot, sets
-    /// `must_restart` and never returns. The restart drops the data of those local buckets.
+    /// If the leader's log has diverged from this node's, one bucket id may mean different buckets
+    /// in the two logs. This method then stores the snapshot, sets `must_restart` and never
+    /// returns. The restart drops the local data that is stored under such ids.
     async fn store_and_install(
         &mut self,
         meta: &SnapshotMeta<u64, EmptyNode>,

@@ -148,8 +148,9 @@ impl MatchIndexes {
         })
     }
 
-    /// Returns when a majority last confirmed this ballot, or `None` if that is unknown. The result
-    /// is a lower bound, because it is based on the send times of the acknowledged requests.
+    /// Returns the time at which a majority last confirmed this ballot, or `None` if that is
+    /// unknown. The result is a lower bound, because it is based on the send times of the
+    /// acknowledged requests.
     pub fn majority_confirmed_at(
         &self,
         ballot: Ballot,
@@ -167,8 +168,9 @@ impl MatchIndexes {
             }
         };
 
-        // The newest `voters.len() / 2 + 1` times come from a majority. Return the oldest of them,
-        // because all of that majority have confirmed the ballot since then.
+        // Take the `voters.len() / 2 + 1` newest times, which form a majority, and return the
+        // oldest of them. Each voter in that majority has confirmed the ballot at that time or
+        // later.
         let majority_acked_at = |voters: &BTreeSet<u64>| {
             let mut times: Vec<_> = voters.iter().filter_map(|node| acked_at(*node)).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));

@@ -161,8 +161,8 @@ pub struct HistoryComparison {
     /// The names of the buckets that the responder has created since the two logs diverged. Empty
     /// if the logs have not diverged.
     pub buckets_since_fork: Vec<String>,
-    /// The names and ids of all the responder's buckets. The requester's log may have removed or
-    /// replaced some of these buckets.
+    /// The names and ids of all the responder's buckets. The requester uses them to find buckets
+    /// that it has removed or replaced, but that the responder still has.
     pub buckets: Vec<(String, BucketId)>,
     /// A description of the responder's last audit entry.
     pub last_change_description: String,

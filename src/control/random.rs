@@ -1,5 +1,5 @@
-//! Random numbers that only need to differ between the nodes of the Raft group. They must not be
-//! used as secrets.
+//! Random numbers for the Raft group. They only need to differ between nodes, and must not be used
+//! as secrets.
 
 use ringfort_base::rng;
 use ringfort_base::time::Uptime;

@@ -2,9 +2,9 @@
 //! [`recover`] makes a surviving node the only voter of a new Raft group, after the old group has
 //! lost its majority. [`salvage`] repairs a directory whose files are damaged.
 //!
-//! The new group starts from a snapshot whose index and term are far beyond those of the last known
-//! entry. No other node's log reaches that far. Every other node therefore installs the whole
-//! snapshot, and discards its own entries.
+//! The new group starts from a snapshot whose index and term are far beyond those of any old log.
+//! Every other node is therefore behind the snapshot, so it installs the snapshot and discards its
+//! own entries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -132,7 +132,8 @@ fn corrupt_directory_error(reason: impl Into<String>) -> JournalError {
 
 impl ControlFiles {
     /// Returns the control state after all entries of the log. This includes entries that are not
-    /// known to be committed, because the lost majority may have committed them.
+    /// known to be committed, because the other voters may have committed them without this node
+    /// learning of it.
     fn state(&self) -> State {
         let mut snapshot = self.snapshot.clone();
         let next_index = index_after(snapshot.last_entry);
@@ -288,9 +289,9 @@ pub fn recover(
     let mut state = files.state();
     let random_id = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
 
-    // Another node may have further entries after this node's last one, and the new group discards
-    // them. Record a random id in the log's history at this index, so that such a node can detect
-    // that its log has diverged.
+    // Another node's log may be longer than this node's, and the new group discards the extra
+    // entries. Record a random id in the state's history, at the index of the first such entry. The
+    // other node's history lacks that id, which shows that the logs have diverged.
     state.add_to_history(index_after(files.last_entry()), Some(random_id));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {

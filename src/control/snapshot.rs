@@ -4,9 +4,9 @@
 //! A separate thread writes the file, so a slow disk blocks no async thread. Only one write runs at
 //! a time.
 //!
-//! An older snapshot never replaces a newer one, such as one that has just arrived from the leader.
-//! The log is already purged up to the newer snapshot, so the entries between the two snapshots
-//! would be lost.
+//! An older snapshot never replaces a newer one. For example, a snapshot from the leader may be
+//! stored before an older local snapshot is written. The log is then already purged up to the newer
+//! snapshot, so the entries between the two would be lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

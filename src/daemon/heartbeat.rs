@@ -7,7 +7,8 @@ use ringfort_base::limits::RUNTIME_HEARTBEAT_INTERVAL;
 use ringfort_base::tasks::request_queue;
 use ringfort_base::{flight, tick};
 
-/// Starts a thread that spawns a heartbeat task at each interval.
+/// Starts a thread that spawns a heartbeat task at each interval. It also moves requests that are
+/// queued behind a blocked task to other threads.
 ///
 /// A tokio timer cannot replace this thread, because only one runtime thread at a time drives
 /// tokio's timers. If a task blocks that runtime thread, the idle runtime threads keep sleeping and

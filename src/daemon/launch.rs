@@ -1,7 +1,7 @@
 //! The launcher is the first process of `ringfort run`. It chooses which release to run: this
-//! program, or a release that an upgrade has installed. It chooses again after each upgrade. A
-//! release runs as a supervisor and a worker process. The supervisor restarts the worker after a
-//! crash.
+//! program (`ProgramChoice::Installed`), or a release that an upgrade has stored. It chooses again
+//! after each upgrade. A release runs as two processes: a worker, and a supervisor that restarts
+//! the worker after a crash.
 //!
 //! A new release starts on probation: it must pass a series of health checks. The launcher runs
 //! these checks, so that a release never validates itself. If the new release's supervisor keeps
@@ -52,8 +52,8 @@ pub const LAUNCHER_PID_ENV: &str = "RINGFORT_LAUNCHED_BY";
 /// How often the launcher checks whether a newer release should take over as the launcher. A
 /// release takes over once it can no longer be rolled back.
 const TAKEOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How many times the launcher tries to write the [`Slots`] file. That file records which of the
-/// installed releases runs. (A slot is the directory of one such release.)
+/// How many times the launcher tries to write the [`Slots`] file, which records the release to run.
+/// A slot is the directory in which an upgrade stores a release.
 const SLOT_WRITE_ATTEMPTS: u32 = 60;
 const SLOT_WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -220,8 +220,8 @@ impl Launcher {
             .filter(|release| self.failed_takeover_release.as_ref() != Some(release))
     }
 
-    /// Replaces this process by the launcher of `release`, which adopts the running supervisor.
-    /// Returns only if that fails.
+    /// Replaces this process with the launcher of `release`. The new launcher adopts
+    /// `running_supervisor`, if there is one. Returns only on failure.
     fn exec_new_launcher(
         &mut self,
         release: String,
@@ -323,9 +323,9 @@ impl Launcher {
             .args(&self.arguments)
             .envs(self.handover_env_vars())
             .env(LAUNCHER_RELEASE_VAR, release::own());
-        // Remove `WATCHDOG_PID`, so that the new supervisor sends keep-alives to systemd's
-        // watchdog. A process sends none if that variable names another process. During the
-        // probation, the launcher sends keep-alives too.
+        // The new supervisor must send keep-alives to systemd's watchdog. It would send none if
+        // `WATCHDOG_PID` named the launcher, so remove that variable. During the probation, the
+        // launcher sends keep-alives too.
         command
             .env(LAUNCHER_PID_ENV, std::process::id().to_string())
             .env_remove("WATCHDOG_PID");

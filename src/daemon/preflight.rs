@@ -24,8 +24,8 @@ pub(super) fn run(config: &Config) -> Result<u8, Failure> {
         .map_err(|error| to_read_failure("the settings", &error))?;
 
     // The launcher (the node's first process) may run an older release than the rest of the node.
-    // It passes its version in this variable to any release that an upgrade has installed. The
-    // variable is unset if the node runs the launcher's own executable.
+    // When it starts a release that an upgrade has installed, it puts its own version in this
+    // variable. The variable is unset if the whole node runs the launcher's executable.
     let launcher_release = std::env::var(LAUNCHER_RELEASE_VAR).ok();
     match preflight::check(&control_state, launcher_release.as_deref()) {
         Ok(()) => Ok(Exit::Ok.code()),

@@ -281,10 +281,10 @@ impl Reloader {
         }
     }
 
-    /// Returns a certificate to start with after `certificate_for` has failed with `error`. If the
-    /// operator supplies a certificate, it is returned even if it has expired. Otherwise the node
-    /// has failed to issue a certificate, for example on a full disk or without the CA key. Then
-    /// the last issued certificate is returned, if it is still valid.
+    /// Returns a certificate to start with after `certificate_for` has failed with `error`. A
+    /// certificate that the operator supplies is returned even if it has expired. Without such a
+    /// certificate, `error` means that the node could not issue its own, for example on a full disk
+    /// or without the CA key. The last issued certificate is then returned, if it is still valid.
     fn fallback_certificate(&self, error: &ApplyError) -> Option<ServerCertificate> {
         if let Some(files) = customer_cert_files(&self.active_config).ok()? {
             let server_cert = certificate::load_customer_certificate_ignoring_dates(&files).ok()?;

@@ -52,8 +52,8 @@ pub(super) fn run(config: &Config, logs: &Logs, handover_text: &str) -> Result<u
 /// tokio's blocking pool in advance. The console can then access the disk even if the system later
 /// refuses to create threads.
 fn build_runtime() -> io::Result<Runtime> {
-    // Spawn a test thread first, to get an error if that is impossible. Tokio would panic if it
-    // could not spawn its blocking thread.
+    // Check that a thread can be spawned. A failure here is an ordinary error, whereas tokio would
+    // panic if it could not spawn its blocking thread.
     thread::Builder::new()
         .spawn(|| ())?
         .join()

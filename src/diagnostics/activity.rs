@@ -25,8 +25,8 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 
-/// The maximum age of the cached activity for the shortest time range. It is a little less than the
-/// interval at which console pages refresh themselves.
+/// The maximum age of the cached activity for the shortest time range (15 minutes). It is a little
+/// less than the refresh interval of console pages. Other ranges are cached five times as long.
 const CACHE_AGE_MAX: Duration = Duration::from_secs(4);
 /// How long a caller waits for a refresh before it falls back to the cached activity.
 const REFRESH_WAIT_MAX: Duration = Duration::from_millis(300);
@@ -145,10 +145,10 @@ impl ActivityCollector {
             .collect();
         partitions_by_node.entry(local_node).or_default();
 
-        // Choose one owner (replica node) of each partition to report the bucket sizes in it. A
-        // bucket with `n` replicas is stored on the first `n` owners, so only the first
-        // `min_replica_count` owners store every bucket. Choose this node if it is among them.
-        // Otherwise choose the first live owner.
+        // For each partition, choose one owner (replica node) to report the partition's bucket
+        // sizes. A bucket with `n` replicas is stored on the first `n` owners, so only the first
+        // `min_replica_count` owners store every bucket. Choose this node if it is one of those.
+        // Otherwise, choose the first live owner.
         let min_replica_count = self
             .control
             .state()
@@ -206,8 +206,8 @@ impl ActivityCollector {
             );
         }
 
-        // A file bucket stores its contents in a separate chunk bucket. Report the chunk bucket's
-        // byte count as that of the file bucket.
+        // A file bucket stores its file contents in a separate chunk bucket. Report the chunk
+        // bucket's bytes as the size of the file bucket.
         let state = self.control.state();
         for (_, bucket) in state.user_buckets() {
             if let Some(chunk_bucket_size) = state
@@ -242,8 +242,8 @@ impl ActivityCollector {
             .collect()
     }
 
-    /// Builds this node's response to an activity request. The response has the samples of at least
-    /// the last `span_s` seconds, if they are retained, and the bucket sizes in `partitions`.
+    /// Builds this node's response to an activity request. It contains the sizes of the buckets
+    /// within `partitions`, and the retained samples of the shortest range that covers `span_s`.
     pub fn activity_response(&self, span_s: u64, partitions: Partitions) -> DiagnosisResponse {
         let range = Range::ALL
             .into_iter()

@@ -201,8 +201,9 @@ impl Alarms {
     }
 
     /// Lists the alarms for the cluster's health summary (the verdict). Some alarm codes, such as
-    /// `access_refused`, do not identify the affected resource or the cause. If such an alarm is
-    /// raised, this works like `list_with_causes`. Otherwise it sends no requests to peers.
+    /// `access_refused`, do not identify the affected resource or the cause. If an alarm has such a
+    /// code, returns `list_with_causes`. Otherwise, returns `list`, which sends no requests to
+    /// peers.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
         if alarms
@@ -320,8 +321,8 @@ impl Alarms {
                 .flat_map(|subsystem| subsystem.local_findings(self.local_subject())),
         );
 
-        // Add this machine's name to each finding about it, because other nodes display these
-        // findings too.
+        // Prefix each finding about this machine with the machine's name, because other nodes
+        // display these findings too.
         let identity = &self.cluster.identity;
         let machine_name = self
             .control
@@ -448,8 +449,8 @@ impl Alarms {
 
         let p99_ms = self.sampler.slow_sync_ms()?;
 
-        // Late timers mean that the process is starved of CPU time. Do not blame the disk then,
-        // because starvation also makes syncs seem slow.
+        // A sync also seems slow when the process is starved of CPU time. Late timers indicate such
+        // starvation, so do not blame the disk then.
         let (late_percent, _) = self.membership.timer_lateness();
         if late_percent >= LATE_TIMERS_THRESHOLD_PERCENT {
             return None;
@@ -793,8 +794,9 @@ impl Alarms {
 
 impl AllAlarms {
     /// Removes false `member_vanished` alarms, and the `member_down` alarms that follow from them.
-    /// `member_vanished` means that node A saw node B suddenly stop responding. If B has just
-    /// responded to the request for alarms, B is alive, and only the link from A to B is broken.
+    /// Node A raises `member_vanished` when node B suddenly stops responding to it. The alarm is
+    /// false if B has just answered this node's request for alarms: B is alive, and only the link
+    /// from A to B is broken.
     fn remove_false_vanished_alarms(&mut self) {
         let errors_by_node = &self.errors_by_node;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {

@@ -1,12 +1,11 @@
-//! The black box replicates a node's logs to other machines, so that the logs survive the loss of
-//! the node. There are three logs: the main log, the timeline (cluster events) and the metrics log
-//! (`figures`).
+//! Replicates a node's logs to other machines, so that the logs survive the loss of the node. There
+//! are three logs: the main log, the timeline (cluster events) and the metrics log (`figures`).
 //!
-//! Each node sends its new log lines to two other nodes, which hold copies (see `holders`). After
-//! an interruption, sending resumes after the last line that the holder has.
+//! Each node sends its new log lines to two other nodes, its holders (see `holders`). After an
+//! interruption, sending resumes after the last line that the holder has.
 //!
-//! A holder stores each log under `blackbox/peers/NODE/LOG`. The directory `NODE` is that node's
-//! black box, or box for short.
+//! A holder stores each copy under `blackbox/peers/NODE/LOG`. The directory `NODE`, with all copies
+//! of that node's logs, is called the node's black box, or box.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -71,7 +70,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The maximum number of lines in one request between nodes.
 const REQUEST_LINES_MAX: usize = 4096;
 
-/// The directory of the black box, under the data directory.
+/// The subdirectory of the data directory that holds this node's logs and other nodes' boxes.
 pub const BLACKBOX_DIR: &str = "blackbox";
 /// The directory of the timeline (the log of cluster events), under `blackbox`.
 pub const TIMELINE_DIR: &str = "timeline";
@@ -495,9 +494,8 @@ fn evict_oldest_box(peers_dir: &Path, protected_node: NodeId) -> Option<NodeId> 
     Some(oldest_box_node)
 }
 
-/// Returns the nodes that store copies of the logs of `local_node`. Among the nodes that own
-/// partitions, these are the two that follow `local_node` in id order. Nodes in other zones are
-/// preferred.
+/// Returns the nodes that store copies of the logs of `local_node`. They are the next two partition
+/// owners after `local_node` in id order, except that nodes in other zones are preferred.
 pub(super) fn holders(local_node: NodeId, state: &State) -> Vec<NodeId> {
     let owns_partitions = |node: &NodeId| state.layout.contains_node(*node);
     let members = state
@@ -581,7 +579,7 @@ impl Worker<Option<SenderState>> for BlackBox {
             .progress_by_copy
             .retain(|(node, _), _| holders.contains(node));
 
-        // Tests can disable the black box through fault injection.
+        // Send nothing if a test has disabled log replication through fault injection.
         sender_state.is_caught_up = !spare::skips_blackbox();
         if sender_state.is_caught_up {
             for holder in holders {

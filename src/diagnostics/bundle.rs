@@ -1,9 +1,9 @@
-//! A diagnostics bundle is a ZIP file with the state of the whole cluster, for support staff who
-//! cannot reach the site. Any machine can create a bundle, and the bundle also covers machines that
-//! are down. A bundle consists of JSON documents (`CollectedPart`). Each document is produced by
-//! its own future (`Collector`). Each collector has its own deadline, and a failed collector does
-//! not stop the others. Bundles exist only in memory, so they can be created even if the disk is
-//! full.
+//! Creates diagnostics bundles. A bundle is a ZIP file with the state of the whole cluster, for
+//! support staff who cannot reach the site. Any machine can create one, and it also covers machines
+//! that are down. Bundles exist only in memory, so they can be created even if the disk is full.
+//!
+//! A bundle consists of JSON documents, called parts (`CollectedPart`). Each part is produced by
+//! its own future (`Collector`) with its own deadline, so one failure does not stop the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
@@ -133,15 +133,15 @@ pub struct Bundle {
     /// The description without the table of pseudonyms, which [`Self::view_for`] adds.
     pub view: BundleView,
     pseudonym_table: BTreeMap<String, String>,
-    /// Who created the bundle. `None` for a bundle from the rescue console, which runs while the
-    /// node cannot start. A rescue bundle has no pseudonyms.
+    /// Who created the bundle. `None` if it was created in rescue mode, while the node could not
+    /// start. Such a bundle has no pseudonyms.
     creator: Option<Caller>,
     /// The ZIP file. It is encrypted if the vendor's public key is configured.
     pub bytes: Bytes,
     /// The unencrypted ZIP file, for local inspection.
     zip: Bytes,
-    /// The findings (the diagnosed problems) from the bundle's HTML report, as plain text. Names
-    /// are hidden as in the report.
+    /// The problems that the bundle's HTML report diagnoses, as plain text. If the report hides
+    /// names, so does this text.
     pub(super) findings_text: String,
     /// The size of the chunks into which the bundle was split when it was last emailed.
     pub(super) email_chunk_bytes: Mutex<Option<usize>>,
@@ -243,11 +243,11 @@ pub struct Bundles {
     summaries: Arc<SummaryCollector>,
     recent_bundles: Mutex<VecDeque<Arc<Bundle>>>,
     creation_lock: tokio::sync::Mutex<()>,
-    /// Guards the local file of pending audit entries. If an operation on a bundle, such as a
-    /// download, cannot be written to the audit log, it waits in that file. See [`history`].
+    /// Guards a local file that buffers audit entries about bundles while the audit log is not
+    /// writable. See [`history`].
     history_lock: Mutex<()>,
-    /// Whether the local file of pending audit entries may be non-empty. It starts as true, because
-    /// the file has not been read yet.
+    /// Whether that local file may hold pending audit entries. It starts as true, because the file
+    /// has not been read yet.
     may_have_unaudited_steps: AtomicBool,
 }
 
@@ -535,7 +535,7 @@ impl Bundles {
         let mut unresponsive_machines = BTreeMap::new();
         let mut has_more = true;
 
-        // Stop early enough to return a partial result before the deadline.
+        // Use only half of `PART_TIMEOUT`, so that a partial log is returned before the deadline.
         while has_more
             && line_count < count_max
             && text_bytes < BUNDLE_LOG_BYTES_MAX

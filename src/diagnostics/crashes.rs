@@ -333,9 +333,9 @@ impl CrashReports {
 
         let mut delivered_copies = 0;
         match read_task.await {
-            // A peer accepts a report only if it is about the sending node, so this report can
-            // never be delivered. Treat it as delivered, to stop the retries. Earlier releases
-            // created such reports, with an invalid node id, if the identity file was missing.
+            // This report is about another node id, and peers accept only reports about the sender.
+            // Treat it as delivered, to stop the retries. Earlier releases wrote an invalid node id
+            // into a report if the identity file was missing.
             Ok(Some(report)) if report.node != self.cluster.identity.node => {
                 delivered_copies = copies_needed
             }

@@ -138,9 +138,9 @@ impl DamageTally {
         self.unreadable_parts
             .extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
 
-        // A gap is a range of lost keys. `Loss::of_gaps` reports only the gaps in known buckets. If
-        // the cluster's configuration (`state`) is damaged, no buckets are known and it reports
-        // nothing. Add a general note in that case.
+        // `Loss::of_gaps` reports the gaps (ranges of lost keys) only for buckets that `state`
+        // knows. If the cluster's configuration is damaged, `state` knows no buckets, and the gaps
+        // would go unreported. Add a general note in that case.
         if state.buckets.is_empty() && !gaps.is_empty() {
             self.unreadable_parts
                 .push("keys of unknown buckets".to_owned());

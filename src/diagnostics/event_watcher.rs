@@ -113,9 +113,9 @@ impl EventWatcher {
     }
 
     fn snapshot(&self) -> ClusterSnapshot {
-        // Read the alarms first, then the cluster's state. In the reverse order, the snapshot could
-        // contain an alarm but not its cause, and the timeline would show the cause after the
-        // alarm.
+        // Read the alarms before the cluster's state. In the reverse order, the snapshot could
+        // contain an alarm but not the state change that caused it. The timeline would then show
+        // that change after the alarm.
         let alarms = self
             .alarms
             .local_alarms()
@@ -225,7 +225,7 @@ fn layout_snapshot(state: &State) -> LayoutSnapshot {
     }
 }
 
-/// The event watcher's state: what its previous check found.
+/// The event watcher's state: what it found in its previous check.
 pub struct PreviousCheck {
     old_snapshot: ClusterSnapshot,
     /// Whether each member was last logged as up or down.
@@ -288,8 +288,8 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
         }
         log_member_changes(presence_tracker, &new_snapshot);
 
-        // A joining node replays the cluster's past changes, which must not be recorded as new
-        // events.
+        // If the previous snapshot lacks this node, the node is joining and is replaying the
+        // cluster's past changes. Do not record those as new events.
         if !old_snapshot
             .members
             .contains_key(&self.cluster.identity.node)

@@ -1,6 +1,7 @@
-//! Checks free disk space and the progress of the index every half second. The index is the on-disk
-//! key-value store. Writes reach the journal first, and are then applied to the index. This
-//! module's background worker also releases free memory while the node is idle.
+//! Checks free disk space and the progress of the index (the on-disk key-value store) every half
+//! second. Writes reach the journal first, and are then applied to the index.
+//!
+//! The same background worker returns free memory to the operating system while the node is idle.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -196,9 +197,9 @@ impl DiskMonitor {
                         reason = failure.reason,
                         "the index found no room; the process restarts"
                     );
-                    // Exit at once, without the usual exit notice to the peers. Sending the notice
-                    // takes time, and the disk has free space again. In that time the node would
-                    // accept writes that its failed index cannot apply.
+                    // Exit at once, without the usual exit notice to the peers. The disk has free
+                    // space again, so while sending the notice, the node would accept writes that
+                    // its failed index cannot apply.
                     exit::die(Exit::TryAgain);
                 }
                 exit_for_index_check(&index_dir, &failure.reason);

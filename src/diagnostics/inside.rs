@@ -1,6 +1,6 @@
-//! Reports the internal state of any node: its process, threads, async tasks and their recent load,
-//! files, disk and configuration. Building a report reads `/proc`, so it runs on a blocking thread.
-//! Live console pages use a cached report, which is refreshed about once a second.
+//! Reports the internal state of any node: its process, threads, async tasks (with their recent
+//! load), files, disk and configuration. Building a report reads `/proc`, so it runs on a blocking
+//! thread. Live console pages use a cached report, which is refreshed about once a second.
 
 use std::collections::BTreeMap;
 use std::fs;

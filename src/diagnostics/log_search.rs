@@ -40,9 +40,9 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{LineFilter, PageQuery, ReadFrom, Reader};
 
-/// The time limit for searching one node's log for one page of results. The limit is short enough
-/// that a user notices no delay, even with the network round trip. If a search runs out of time,
-/// the request for the next page continues it.
+/// How long one node may search its log to fill one page. The limit is short enough that a user
+/// notices no delay, even with the network round trip. If the time runs out, the request for the
+/// next page continues the search.
 const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -544,8 +544,9 @@ impl LogFollower {
                 });
             }
 
-            // If the node's clock was ahead and has been corrected, its new lines sort before the
-            // position. Move the position back, so that they are not missed.
+            // The position may be in the future, if the node's clock was ahead and has since been
+            // corrected. The node's new lines would then sort before the position and be missed. So
+            // move the position back to the log's last line.
             let now_ms = WallTime::now().as_millis();
             let is_future = |key: &LineKey| dates::is_future(key.stamp.ms(), now_ms);
             if let Some(last_key_in_log) = matches
@@ -555,9 +556,10 @@ impl LogFollower {
                 *position = LineKey::first_at(last_key_in_log.stamp);
             }
 
-            // `stopped_at` is the timestamp at which a node's search ended early. The merge
-            // normally withholds all later lines, so that a cursor shared by all nodes skips no
-            // line. That is unnecessary here, because each node has its own position.
+            // Clear `stopped_at`, the timestamp at which a node's search ended early. If it is set,
+            // the merge withholds every node's lines after that time, so that one shared cursor
+            // skips no line. A follower does not need this, because it has a position for each
+            // node.
             matches.stopped_at = None;
         }
 

@@ -45,8 +45,8 @@ mod stderr;
 /// The maximum size of one node's log, about a million lines. That lasts for months on an idle
 /// node, and for a day on a node in trouble.
 const LOG_BYTES_MAX: u64 = 192 * 1024 * 1024;
-/// The capacity of the writer's queue. It holds one second of lines from several call sites that
-/// flood the log.
+/// The capacity of the writer's queue. It is enough for one second of lines, even if several call
+/// sites flood the log.
 const LOG_QUEUE_LINES_MAX: usize = 8192;
 const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long the writer sleeps when idle. This bounds how late it reports dropped lines and removes
@@ -233,9 +233,10 @@ pub(crate) fn to_blobs(lines: Vec<Line>) -> Vec<Blob> {
     Vec::from_iter(lines.into_iter().map(|line| Blob(line.bytes.into())))
 }
 
-/// Returns the highest HLC timestamp to include in a search that has no end time. The limit
-/// excludes lines with future timestamps, written while a clock was ahead. There is no limit if
-/// `since_ms` is itself in the future.
+/// Returns the highest HLC timestamp to include in a search that has no end time. The limit is
+/// slightly after the current time, so it excludes lines that were written while a clock was ahead.
+/// Returns `u64::MAX` (no limit) if `since_ms` is itself after the limit, or if the current time is
+/// implausibly early.
 ///
 /// When searching a copy of another node's log, pass the copy's last timestamp as
 /// `copy_last_stamp`. The limit is raised to include that timestamp even if it is in the future,
@@ -339,8 +340,8 @@ impl Logs {
     /// Ends the temporary levels that have expired.
     fn expire_temporary_levels(&self) {
         let now = WallTime::now();
-        // Keep only the levels whose end time is in `valid_end_times`. An end time before that
-        // range has passed. An end time after it can only have been computed while the clock was
+        // A level ends if its end time has passed. It also ends if its end time is further away
+        // than the longest allowed duration, because such a time was computed while the clock was
         // ahead.
         let valid_end_times = now + Duration::from_millis(1)
             ..=now + LOG_LEVEL_DURATION_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
@@ -595,9 +596,9 @@ impl FilterState {
     }
 }
 
-/// Returns the environment variable (name and value) that makes a child process format its output
-/// to `pipe` for systemd's journal. Returns `None` unless this process's standard error is the
-/// journal.
+/// If this process's standard error is systemd's journal, returns an environment variable (name and
+/// value) for a child process. The variable makes the child treat `pipe` as the journal, and format
+/// its lines accordingly.
 pub fn journal_env_for_pipe(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     let stat = rustix::fs::fstat(pipe).ok()?;
     if !is_journal(&std::io::stderr()) {
@@ -774,9 +775,9 @@ impl Appender {
         }
     }
 
-    /// Copies the supervisor's new lines into this log. The supervisor has already written them to
-    /// standard error. Each line gets a new timestamp, to keep the log ordered. Its original time
-    /// is stored in the field `said_at`.
+    /// Copies the new lines of the supervisor (the parent process) into this log. They are not
+    /// written to standard error, because the supervisor has already done that. Each line gets a
+    /// new timestamp, to keep the log ordered. Its original time is stored in the field `said_at`.
     fn copy_supervisor_log(&mut self) {
         let lines = supervisor_log::read_from(self.supervisor_log_offset);
         self.supervisor_log_offset += lines.len() as u64;

@@ -141,8 +141,8 @@ enum PeerResponse {
 }
 
 /// Examines the node whose data directory is `data_dir`, and queries the other members. With
-/// `accept_loss`, also makes the node the only voter. An error does not mean that nothing has
-/// changed: the control journal (the Raft log on disk) may already have a new ID.
+/// `accept_loss`, also makes the node the only voter. Even a failed call may have changed the
+/// directory: the control journal (the Raft log on disk) may already have a new ID.
 pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
     let dir = offline::lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
@@ -196,10 +196,10 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
     }))
 }
 
-/// Assigns a new ID to the control journal (the Raft log on disk), because the recovered journal's
-/// positions restart from the beginning. Peers remember the highest position for each ID. With the
-/// old ID, a peer would see a lower position and report that this node has lost data. This node,
-/// the only voter, would then lose its right to vote.
+/// Assigns a new ID to the control journal (the Raft log on disk). Peers remember the highest
+/// position that they have seen for each journal ID, and the recovered journal's positions restart
+/// from the beginning. Under the old ID, a peer would mistake the lower position for data loss.
+/// This node, the only voter, would then lose its right to vote.
 fn assign_new_journal_id(dir: &DataDir) -> std::io::Result<()> {
     let (journal_metadata, _) = DurabilityFile::open(&dir.subdir("journal"))?;
     let new_journal_state = JournalState {
@@ -486,8 +486,8 @@ async fn probe_all(
     for (node, addresses) in &other_members {
         peers.add_member(*node, addresses.clone());
     }
-    // A peer may have moved to one of this stopped node's addresses. So also try to reach the peers
-    // at those addresses, as a last resort.
+    // One of this stopped node's addresses may have been reassigned to a peer. So, as a last
+    // resort, also try to reach the peers at this node's addresses.
     peers.set_former_addresses(
         state
             .member(identity.node)
@@ -581,9 +581,9 @@ async fn probe_peer(
     }
 }
 
-/// Returns whether the Raft logs of the survivor and a peer have diverged. The newer of the two
-/// logs would win an election. They have diverged if the newer log lacks entries that were already
-/// applied from the older one.
+/// Returns whether the Raft logs of the survivor and a peer have diverged. The newer log would win
+/// an election, so it must contain every entry that the other node has already applied. If it lacks
+/// one, the logs have diverged.
 fn has_diverged_history(
     survivor: &SurvivorState,
     peer_last_entry: Option<EntryId>,

@@ -221,9 +221,9 @@ fn mask_with_prefix(text: &str, prefix: &str) -> String {
                 .unwrap_or(after_prefix.len()),
         );
 
-        // The prefix `rf_` may directly follow other characters. That happens both in a long name
-        // (`perf_…`) and with a real token (`Bearer%20rf_…`). To tell the two apart, look for
-        // capital letters after the prefix: a name has none.
+        // A prefix such as `rf_` may directly follow other characters. The text is then either a
+        // long name (`perf_…`) or a real token (`Bearer%20rf_…`). Treat it as a name if it has no
+        // capital letter after the prefix.
         let is_name = masked.ends_with(is_token_char) && !token_chars.contains(char::is_uppercase);
         let is_token = token_chars.len() >= TOKEN_CHARS_MIN && !is_name;
         masked.push_str(if is_token { "[masked token]" } else { prefix });
@@ -232,8 +232,8 @@ fn mask_with_prefix(text: &str, prefix: &str) -> String {
     masked + rest
 }
 
-/// Extracts the 32 secret bytes of a private key file. The file's other bytes would cause false
-/// matches: they are common to all key files, or occur in the public certificate.
+/// Extracts the 32 secret bytes of a private key file. Searching for the file's other bytes would
+/// give false matches, because they also occur in every key file or in the public certificate.
 fn private_key_bytes(pem: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(pem).ok()?;
     let body: String = text

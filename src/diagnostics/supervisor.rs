@@ -82,9 +82,9 @@ pub async fn run(
     let _watchdog = SystemdWatchdog::start_keepalives();
     loop {
         let exit_code = match supervisor.run_worker().await? {
-            // The previous release may be able to read data that this release considers damaged, so
-            // roll back this machine. Do not give `CRASH_LOOP_PHRASE` as the reason. The other
-            // machines recognize that phrase, and would roll back too.
+            // Roll back this machine, because the previous release may be able to read data that
+            // this release considers damaged. The reason must not be `CRASH_LOOP_PHRASE`, because
+            // that phrase would make the other machines roll back too.
             AfterExit::Exit(code)
                 if code == Exit::BadData.code()
                     && try_roll_back(
@@ -142,8 +142,9 @@ struct Supervisor<'a> {
     early_exits: EarlyExitCounter,
     /// The last unclean exit of a worker.
     last_exit: Option<UncleanExit>,
-    /// The crash report of a refused start. A start is refused if the worker exits before it locks
-    /// the data directory, and is not restarted.
+    /// The crash report of a refused start: the first worker exited before it locked the data
+    /// directory, and will not be restarted. The report is sent to peers before the supervisor
+    /// exits.
     refused_start_report: Option<Report>,
 }
 
@@ -225,9 +226,9 @@ impl Supervisor<'_> {
         after_exit: &AfterExit,
     ) {
         // A start counts as refused if the worker exits before it locks the data directory, and is
-        // not restarted. There are two exceptions. If an earlier worker has exited, the peers
-        // already know the cause. After a `BadData` exit, the data directory may hold another
-        // node's identity.
+        // not restarted. A refused start is reported to peers, with two exceptions. If an earlier
+        // worker has already failed, the peers know the cause. After a `BadData` exit, the report
+        // could name the wrong node, because the data directory may hold another node's identity.
         let is_first_and_never_locked =
             self.last_exit.is_none() && !watched_worker.holds_data_dir();
         let is_refused_start = is_first_and_never_locked
@@ -244,9 +245,9 @@ impl Supervisor<'_> {
             self.refused_start_report = Some(report.clone());
         }
 
-        // The rescue console retries the worker periodically. If a retry fails for the same cause,
-        // store no new report. Storage for reports is limited, so repeats would displace the
-        // reports of the first failures.
+        // While the rescue console runs, the worker is retried periodically. If a retry fails for
+        // the same cause, store no new report. Storage for reports is limited, so repeats would
+        // displace the reports of the first failures.
         let repeated_exit = self.last_exit.take().filter(|last_exit| {
             self.early_exits.count() > EXITS_BEFORE_RESCUE && last_exit.has_same_cause(&report)
         });
@@ -261,8 +262,8 @@ impl Supervisor<'_> {
         };
 
         if may_store_report {
-            // Remove the run marker, the file that exists while a node runs. A later start that
-            // found it would report the same exit again.
+            // Remove the run marker, a file that exists while a node runs. If it remained, the next
+            // start would take it as a sign of a crash, and report this exit again.
             self.run_marker.remove();
             if let Some(report) = last_exit.unsent_report.take() {
                 self.start_crash_sender(&report);
@@ -279,10 +280,10 @@ impl Supervisor<'_> {
             })
     }
 
-    /// Whether the supervisor should exit because the machine has rolled back from this release,
-    /// perhaps at an operator's request in the rescue console. Returns false if there is no
-    /// launcher (the supervisor's parent, which chooses the release), because only the launcher can
-    /// start the previous release.
+    /// Whether the machine has rolled back from this release, for example at an operator's request
+    /// in the rescue console. The supervisor must then exit, so that the launcher (its parent,
+    /// which chooses the release) starts the previous release. Always false if there is no
+    /// launcher.
     fn has_rolled_back(&self) -> bool {
         std::env::var_os(LAUNCHER_RELEASE_VAR).is_some()
             && Slots::read(self.data_dir).has_rolled_back_from(release::own())
@@ -381,8 +382,8 @@ impl Supervisor<'_> {
             .retain_mut(|crash_sender| matches!(crash_sender.try_wait(), Ok(None)));
     }
 
-    /// Waits a limited time for the crash senders to finish. The supervisor is about to exit, so no
-    /// later worker will deliver their reports.
+    /// Waits a limited time for the crash senders to finish. This matters when the supervisor
+    /// exits, because no further worker is started that could deliver the reports.
     async fn await_crash_senders(&mut self) {
         let wait_for_all = async {
             for crash_sender in &mut self.crash_senders {

@@ -2,8 +2,9 @@
 //! module stores this node's events. It also fetches the events of all nodes, and merges them with
 //! [`ringfort_observe::timeline`].
 //!
-//! The latest events stay in memory. Events of a persistent kind are also written to disk, as
-//! timeline entries. If the disk is full or slow, entries are dropped, so that nothing blocks.
+//! The latest events stay in memory. Some kinds of event are persistent: they are also written to
+//! disk, as timeline entries. If the disk is full or slow, entries are dropped, so that nothing
+//! blocks.
 
 pub mod events;
 pub mod files;
@@ -80,10 +81,9 @@ pub struct Filter {
     pub since_ms: u64,
     /// The end of the period in Unix milliseconds, inclusive.
     pub until_ms: u64,
-    /// Selects the entries about the given node. Two other kinds of entry match too. The first is
-    /// an entry that names no node and was reported only by the given node. The second is a
-    /// cluster-wide alarm (see `Code::has_common_cause`) that the given node has reported, alone or
-    /// with others.
+    /// Selects the entries about the given node. An entry that names no node matches if the given
+    /// node is its only reporter. An alarm that several nodes may share (see
+    /// `Code::has_common_cause`) matches if the given node is among its reporters.
     pub node: Option<NodeId>,
     pub kind: Option<String>,
     pub phrase: Phrase,

@@ -304,7 +304,7 @@ impl SettingsTester {
             }
             "mail" => self.test_mail(settings).await,
             "support" => test_support(settings).await,
-            // The hub (the vendor's monitoring server) is reached by mail, so a successful test
+            // If the hub (the vendor's monitoring server) is reached by mail, a successful test
             // proves that the SMTP login works. Clear the outbox's recorded failures, which resumes
             // any paused mail delivery.
             "hub" if settings.hub.mail_to.is_some() => test_hub(settings)
@@ -399,8 +399,8 @@ fn format_list(items: &[String]) -> String {
     }
 }
 
-/// Tests the destination of support bundles without sending anything. A test message would reach
-/// the vendor from every machine of every customer.
+/// Tests the destination of support bundles without sending anything. Otherwise the vendor would
+/// get test messages from every machine of every customer.
 async fn test_support(settings: &Settings) -> Result<String, SettingsTestError> {
     if let Some(vendor) = settings.support.upload_server.clone() {
         return probe_vendor(vendor, VendorServer::probe_upload_url).await;

@@ -410,15 +410,16 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
         ),
     };
 
-    // The app's calls to external servers and buckets are not always background work: a request
-    // handler may make such a call and catch its error. So a failure or slowdown of these calls
-    // counts as background work only if it has affected other components.
+    // Decide whether `worst_change` concerns background work. The app's calls to external servers
+    // or to buckets may instead come from a request handler that catches their errors. So these
+    // calls count as background work only if their failure or slowdown has affected other
+    // components.
     let is_background_work = worst_change.is_some_and(|change| {
         !(change.series.kind == SeriesKind::Server || change.series.is_sent_by_app())
             || !change.effects.is_empty()
     });
-    // The change `floods` means that most requests get the same result, such as "not found" or a
-    // conflict.
+    // A change of the kind `floods` means that most requests get the same result, such as "not
+    // found" or a conflict.
     let is_only_misses_or_conflicts = view.changes.iter().all(|change| change.change == "floods");
     let (state, remark) = match impact {
         Some(Impact::WorkFails) if is_background_work => {

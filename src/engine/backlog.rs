@@ -3,9 +3,10 @@
 //! A turn is one uninterrupted run of JavaScript. Its sender is the device that made the call. A
 //! round is one iteration of the event loop.
 //!
-//! After a long turn, the sender is paused for as long as that turn took, unless the process is
-//! otherwise idle. The pause gives other senders' calls time to finish, even if they wait for I/O.
-//! A sender with many short turns is only deferred to the next round.
+//! After a long turn, the sender is paused for as long as that turn took. The pause gives other
+//! senders' calls time to finish, even if they wait for I/O. It ends early if the process has
+//! nothing else to do. A sender that uses up its CPU budget for a round with short turns is paused
+//! only until the next round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +37,8 @@ pub(crate) struct Backlog<T> {
 struct PausedSender<T> {
     pause_ends_at: Duration,
     /// The deferred turns, keyed by call id and then by sequence number, so that the oldest call
-    /// runs first. If the sender's calls took turns instead, all of them might time out.
+    /// runs first. If the sender's calls were interleaved, each would finish late and all might
+    /// time out.
     turns: BTreeMap<(u64, u64), T>,
 }
 

@@ -1,6 +1,6 @@
-//! Tracks the running calls into the app's JavaScript, with their timers and nested requests. A
-//! nested request is one that the app sends during a call. The calls come from the parent process,
-//! the node.
+//! Tracks the running calls into the app's JavaScript, with their timers and nested requests. The
+//! calls come from the parent process, the node. A nested request is one that the app sends during
+//! a call.
 //!
 //! JavaScript runs in turns. A turn handles one message or timer, and then all pending promise
 //! callbacks. A turn's CPU time is charged to the call that caused it.
@@ -23,8 +23,8 @@ use crate::{sandbox, signals};
 /// The engine's timeout for jobs (calls that do background work). It is longer than any job may
 /// run, because the node enforces the real timeout.
 const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
-/// The CPU watchdog, which ends a stuck process, is re-armed only after this much CPU time.
-/// Re-arming it on every turn would cost a system call each time.
+/// The CPU watchdog ends a stuck process. Re-arming it costs a system call, so a turn re-arms it
+/// only after this much CPU time has been used. A process that runs jobs re-arms it on every turn.
 const WATCHDOG_REARM_CPU: Duration = Duration::from_millis(50);
 /// Once a turn has used this much CPU time, buffered responses are flushed so that the turn does
 /// not delay them.
@@ -40,9 +40,9 @@ const LOG_MESSAGES_MAX: u32 = 200;
 #[derive(Default)]
 pub(crate) struct Exception {
     pub(crate) thrown: ThrownError,
-    /// The HTTP status of the nested request that caused the exception. It is set only if the
-    /// current call is not to blame. That is the case for a transient error, and for an error
-    /// thrown by another method of the app, which the nested request called.
+    /// The HTTP status of the nested request that caused the exception. Set only if that request
+    /// failed with a transient error, or called another method of the app that threw. The current
+    /// call is then not blamed.
     pub(crate) upstream_status: Option<u16>,
 }
 
@@ -91,7 +91,8 @@ pub(crate) struct Calls {
     /// The thread's CPU time at the end of the previous turn. The current turn is charged from this
     /// point.
     turn_start_cpu: Duration,
-    /// Whether the current turn delivers a transient error response to the app.
+    /// Whether the current turn passes a transient error (status 429, 503, 504 or 507) to the app,
+    /// as the reply to a nested request.
     is_delivering_error: bool,
     /// The thread's CPU time when the watchdog was last armed.
     watchdog_armed_cpu: Option<Duration>,
@@ -310,9 +311,9 @@ impl Calls {
         });
     }
 
-    /// Detects that `call_id` fails because of another call's transient error, and informs the
-    /// node. That is assumed if the current turn delivers such an error to a different call. The
-    /// two calls then probably await the same promise.
+    /// Tells the node if `call_id` fails while the current turn delivers a transient error to a
+    /// different call. Both calls probably await the same promise, so that error is the likely
+    /// cause.
     fn report_if_caused_by_other_call(&mut self, call_id: u64) {
         if self.is_delivering_error && call_id != self.current_call.id {
             self.output.send(&ToNode::SharedFailure {
@@ -370,7 +371,7 @@ impl Calls {
     }
 
     /// Sends a nested request on behalf of a call. If the call has already ended, sends nothing and
-    /// returns false. Without a call, the request could not be counted against the calling device's
+    /// returns false, because the request could no longer be counted against the calling device's
     /// limits.
     pub(crate) fn send_request(
         &mut self,

@@ -1,6 +1,6 @@
 //! The event loop of the JavaScript engine process. It loads the prelude (the built-in JavaScript
-//! runtime) and the app. It then calls `prelude/host.js` for each expired timer, and for messages
-//! from the parent process (the node).
+//! runtime) and the app. It then passes expired timers, and messages from the parent process (the
+//! node), to the functions that `prelude/host.js` exports.
 
 use std::cell::RefCell;
 use std::io;
@@ -187,9 +187,9 @@ impl<'js> EventLoop<'js> {
     }
 
     /// Returns how long to wait for a message from the node, and whether the backlog is
-    /// uncontended. Uncontended means that running a deferred turn early would delay no other
-    /// device. That holds if the only devices that await a reply from Ringfort are those with
-    /// deferred turns.
+    /// uncontended: a deferred turn could run early without delaying another device. A call that
+    /// awaits a reply from Ringfort will need the CPU soon. So the backlog is uncontended only if
+    /// all such calls belong to devices that have deferred turns themselves.
     fn next_wait(&self) -> (Option<Duration>, bool) {
         let (calls, backlog) = (self.calls.borrow(), self.backlog.borrow());
         let Some(runnable_at) = backlog.next_runnable_at() else {
@@ -411,8 +411,9 @@ impl<'js> EventLoop<'js> {
         }
 
         let cpu_time = self.calls.borrow_mut().end_turn();
-        // Charge the turn to its device, which may pause that device. Skip a stopped call: after a
-        // call exceeds a limit, the device's other calls are refused anyway.
+        // Charge the turn's CPU time to the calling device, which is paused if it has used too
+        // much. A stopped call needs no charge: once a call exceeds a limit, the device's other
+        // calls are refused anyway.
         if let Some(sender_id) = call.sender_id
             && !call.is_stopped()
         {

@@ -1,6 +1,6 @@
 //! The native functions that the prelude (the built-in JavaScript runtime) calls.
 //! `prelude/globals.d.ts` describes them. They must not run JavaScript while they borrow [`Calls`],
-//! because a nested borrow would panic.
+//! because JavaScript can call back into Rust, and a second borrow would panic.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -92,10 +92,9 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
         _ => None,
     };
 
-    // The running call is not to blame for a transient error, nor for the error code
-    // `method_failed`. That code means that the running call invoked a method of one of the app's
-    // objects, and the method threw. The process that ran the method has already reported that
-    // failure.
+    // The running call is not to blame if its request to Ringfort failed with a transient error or
+    // with the code `method_failed`. That code means that the request called another method of the
+    // app, which threw. The process that ran that method has already reported the failure.
     let is_upstream_error = |status: &u16| {
         [429, 503, 504, 507].contains(status)
             || to_limited_string(get_property(value, "code")) == "method_failed"
@@ -119,9 +118,9 @@ fn describe_thrown(value: &Value<'_>) -> ThrownError {
     }
 }
 
-/// Describes a thrown value that has no `message`. The description has a fixed maximum cost.
-/// Describing a huge value in full could exceed the call's CPU or memory limit, and that error
-/// would hide the app's real failure.
+/// Describes a thrown value that has no `message`, with a bounded amount of work. Describing a huge
+/// value in full could exceed the call's CPU or memory limit, and that error would hide the app's
+/// real failure.
 fn describe_value(value: &Value<'_>) -> String {
     const PROPERTIES_MAX: usize = 8;
 

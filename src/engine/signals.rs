@@ -69,9 +69,8 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
     if !IS_WRITING.load(Ordering::SeqCst) {
         let registers @ [_, stack_pointer, ..] = registers(context);
         let stack_address = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
-        // `si_code` is positive if the kernel sent the signal, and at most 0 if a process did. Such
-        // a process must be another one, because the sandbox stops this process from sending
-        // signals.
+        // `si_code` is positive if the kernel sent the signal, and at most 0 if a process did. The
+        // sandbox stops this process from sending signals, so the sender is then external.
         send_snapshot(&Snapshot {
             signal,
             is_external: si_code <= 0,

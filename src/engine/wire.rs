@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub const CALL_CPU_MAX: Duration = Duration::from_secs(1);
 /// The wall time limit of one call, including its waits.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The CPU time limit of a job (a call that does background work) between two awaits. The node
+/// How much CPU time a job (a call that does background work) may use between two awaits. The node
 /// enforces the job's overall timeout.
 pub const JOB_CPU_MAX: Duration = Duration::from_secs(30);
 pub const HEAP_BYTES_MAX: usize = 128 << 20;
@@ -27,10 +27,10 @@ pub const BODY_BYTES_MAX: usize = 2 << 20;
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 pub const TOO_LARGE_MESSAGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
-/// The maximum number of nested requests in flight, by kind: requests to the store, calls to the
-/// app's objects, requests to each external server, and cache lookups. Further requests wait in the
-/// app's heap. Each kind has its own limit, so that a slow server or cache computation cannot block
-/// access to the store.
+/// The maximum number of nested requests in flight, for each of four kinds, in this order: requests
+/// to the store, calls to the app's objects, requests to one external server, and cache lookups.
+/// Further requests wait in the app's heap. The limits are separate so that slow external servers
+/// or cache lookups cannot block access to the store.
 pub const NESTED_REQUESTS_MAX: [usize; 4] = [64, 512, 16, 512];
 /// The size limit of an error message, a stack trace or a log line.
 pub const TEXT_BYTES_MAX: usize = 2048;
@@ -117,7 +117,8 @@ pub enum ToNode<'m> {
         content: Content<'m>,
     },
     /// Reports a failure of the app. This ends the call, unless the cause is [`Cause::Status500`]
-    /// or [`Cause::Unhandled`]. A timer can still fail after its call has ended.
+    /// or [`Cause::Unhandled`]. `call` may have ended already, because a timer can outlive its call
+    /// and then fail.
     Failed {
         call: u64,
         cause: Cause,

@@ -47,9 +47,9 @@ pub struct Cache {
     cluster: Arc<Cluster>,
     kv: Keys,
     leases: Mutex<Leases>,
-    /// Signals that announce the release of a lease. A lease is the exclusive right to compute a
-    /// result, and a caller needs it to get a ticket. Each computation uses the signal that its id
-    /// selects, so several computations may share one.
+    /// Wakes waiting callers when a lease is released. A lease is the exclusive right to compute a
+    /// result, and is required for a ticket. A computation's id selects its `Notify`, so several
+    /// computations may share one.
     lease_released: [Notify; 32],
     /// The callers on this node that wait for each computation.
     wait_queues: Mutex<BTreeMap<ComputationId, Arc<leases::WaitQueue>>>,

@@ -156,9 +156,9 @@ impl DocumentService {
             .max(served_watermark.effective_from_ms)
     }
 
-    /// Like `now_ms`, but first waits until a newly started node has compared its clock with its
-    /// peers. There is no wait if all start times are sealed, because the clock then cannot affect
-    /// which version is in force.
+    /// Like `now_ms`, but first waits until a newly started node has compared its clock with those
+    /// of its peers. There is no wait if every version starts within the sealed history, because
+    /// the clock then cannot affect which version is in force.
     async fn synchronized_now_ms(&self, documents: &Documents) -> u64 {
         while !self.cluster.has_waited_for_clocks()
             && documents.unsealed_start_times().next().is_some()
@@ -383,9 +383,9 @@ impl DocumentService {
             .map(drop)
     }
 
-    /// Returns the cluster's time for use in a command, after waiting for the peers' clocks. This
-    /// node's clock alone may be wrong. That would do lasting harm, because every command seals the
-    /// history up to the command's time.
+    /// Returns the cluster's time for use in a command. First waits to learn the peers' clocks,
+    /// because this node's clock may be wrong. A wrong time would do lasting harm: every command
+    /// seals the history up to its own time.
     async fn command_time_ms(&self) -> u64 {
         while !self.cluster.has_waited_for_clocks() {
             sleep(Duration::from_millis(20)).await;

@@ -46,9 +46,9 @@ pub struct DueRowIndex {
     is_valid_row: RowFilter,
 }
 
-/// Takes a key and a value, and returns whether the handler of due rows can process them. A row
-/// that fails this filter is skipped even if it has a `due` field. The handler could not update
-/// that field, so the row would stay due forever.
+/// Returns whether the handler of due rows can process a row, given its key and value. Other rows
+/// are skipped even if they have a `due` field. The handler could not update that field, so they
+/// would be found due forever.
 pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 
 /// Periodically searches one bucket for due rows, and runs a handler for each. Tracks the rows that
@@ -253,10 +253,9 @@ impl DueRowFinder {
 
             for (key, due_ms) in rows {
                 cursor.rewind_to(due_ms);
-                // A row's primary is the first responsive node that replicates it. The primary
-                // handles the row at once, and other replicas only after a delay.
-                // `remote_first_owner` returns `None` if this node is the primary, or if no replica
-                // is responsive.
+                // A row's primary is its first responsive replica. The primary handles the row at
+                // once, and other replicas only after a delay. This node also acts as the primary
+                // if no replica is responsive. `remote_first_owner` returns `None` in both cases.
                 let is_primary = self
                     .due_row_index
                     .kv

@@ -70,8 +70,8 @@ pub struct Files {
     health: Health,
 }
 
-/// A bucket of files. It refers to its storage by id and not by name. So if the bucket is removed
-/// and recreated under the same name, a running upload or download cannot reach the new bucket.
+/// A bucket of files. It is identified by id, not by name. So if the bucket is removed and
+/// recreated under the same name, a running upload or download cannot reach the new bucket.
 #[derive(Debug)]
 pub struct FileBucket {
     name: String,
@@ -385,10 +385,10 @@ impl Files {
             // Skip the write of a no-op edit, unless the edit has an id. The id must be stored, so
             // that a retry is recognised.
             if new_row == old_row && op_id.is_none() {
-                // Even a no-op edit must wait for pending writes. For example, it may be meant to
-                // undo an earlier edit that timed out and is still in flight. `read_settled`
-                // commits or aborts all pending Paxos proposals for the key, so that earlier edit
-                // cannot take effect after this call returns.
+                // An earlier edit may have timed out and still be in flight. An edit that undoes it
+                // looks like a no-op until the earlier edit takes effect. `read_settled` commits or
+                // aborts all pending Paxos proposals for the key, so the earlier edit cannot take
+                // effect after this call returns.
                 if Box::pin(self.kv.strong().read_settled(&key)).await? == stored_value {
                     return Ok((old_row, new_row));
                 }

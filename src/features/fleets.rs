@@ -52,9 +52,9 @@ pub struct Fleets {
     presence: Arc<Presence>,
     files: Arc<Files>,
     permits: Arc<Permits>,
-    /// Caches verified tokens by their SHA-256. An entry also keeps the device's `Share` alive,
-    /// which holds its rate limit and write quota counters. A busy device's token stays cached, so
-    /// that device's counters are not reset.
+    /// Caches verified tokens by their SHA-256. An entry also keeps the device's `Share` (its rate
+    /// limit and write quota counters) alive. A busy device's token stays cached, so its counters
+    /// are not reset between requests.
     verified_tokens: OnceLock<Cache<[u8; 32], Arc<VerifiedToken>>>,
     signature_check_count: AtomicU64,
 }
@@ -86,7 +86,7 @@ pub fn is_device_token(bearer_token: &str) -> bool {
 }
 
 /// Counts each operation of an admitted batch as one request against the device's rate limit. Fails
-/// if other requests have used up the limit since the batch was admitted.
+/// if the limit has been used up since the batch was admitted.
 pub fn admit_batch(caller: &Caller, operation_count: usize) -> Result<(), AdmissionError> {
     let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else {
         return Ok(());

@@ -2,8 +2,9 @@
 //! device renews it within a TTL. Each node that receives an id's renewals stores its own row (a
 //! `PresenceClaim`) for the id, so an id may have several rows.
 //!
-//! This file handles arrivals, renewals and sign-offs. [`ringfort_proto::presence`] explains the
-//! protocol, `sweeper` does the background work, and [`view`] serves queries.
+//! This file handles arrivals, renewals and sign-offs (requests to go offline).
+//! [`ringfort_proto::presence`] explains the protocol, `sweeper` does the background work, and
+//! [`view`] serves queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -279,9 +280,9 @@ impl Presence {
             .unwrap_or_default();
         self.record_sign_off(tracked.bucket_id, id);
 
-        // Send a message to each other node that had a row. Its subscription to row changes would
-        // report the deletion only after a delay. Until then, that node would record new renewals
-        // only in memory and not recreate its row, so the id would wrongly appear offline.
+        // Notify the other nodes that had a row. They would otherwise learn of the deletion only
+        // after a delay, from their subscription to row changes. A node that believes its row still
+        // exists records a renewal only in memory, so a renewed id would appear offline.
         let other_nodes = rows
             .iter()
             .map(|row| row.node)

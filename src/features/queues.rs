@@ -267,8 +267,8 @@ impl Queues {
     }
 
     /// Charges the size of a large row to the calling device's write quota, because each step
-    /// rewrites the whole row. Completing a job is always free. If the request reports a job as
-    /// done, `completed_lease` identifies that job's lease.
+    /// rewrites the whole row. A request that reports a job as done passes the job's lease in
+    /// `completed_lease`. That request is free if the job still has this lease.
     pub async fn charge_row_rewrite(
         &self,
         caller: &Caller,

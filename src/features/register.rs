@@ -1,10 +1,10 @@
-//! The register service. A register is a bucket of locks, each identified by an id. A client
-//! program acquires a lock (`take`), saves state under it, and releases it. The API and this module
-//! say that the program takes and holds the id. Each acquisition issues a higher fencing token
-//! (`fence`). A lock's holder, token and state are stored together in one row.
+//! The lock service. A *register* is a bucket of locks, and `id` names one lock in it. A client
+//! program acquires a lock (`take`), saves state under it, and releases it. Each acquisition issues
+//! a higher fencing token (`fence`). A lock's holder, token and state are stored together in one
+//! row.
 //!
-//! [`ringfort_proto::register`] explains how fencing tokens ensure that only an id's current holder
-//! can save.
+//! [`ringfort_proto::register`] explains how fencing tokens ensure that only a lock's current
+//! holder can save.
 
 mod health;
 mod programs;
@@ -63,12 +63,12 @@ pub struct Registers {
 #[derive(Debug, Clone, Default)]
 pub struct RegisterCounts {
     pub take_count: u64,
-    /// The number of takes in which the previous holder had not released the id.
+    /// The number of acquisitions in which the previous holder had not released the lock.
     pub takeover_count: u64,
     pub save_count: u64,
     pub refused_save_count: u64,
-    /// The number of refused states that were deleted to make room for newer ones. The state of a
-    /// refused save is stored for recovery, but each id may have only a limited number of them.
+    /// When a save is refused, its state is kept for recovery, up to a limit per lock. This counts
+    /// the states that were deleted because of that limit.
     pub evicted_state_count: u64,
     /// The register name and the monotonic time of the last refused save.
     pub last_refused_save: Option<(String, MonotonicTime)>,
@@ -81,7 +81,7 @@ pub enum TakeOutcome {
         etag: String,
         state: Option<SavedState>,
     },
-    /// Another running program holds the id.
+    /// Another running program holds the lock.
     HeldByOther(Box<IdView>),
 }
 
@@ -112,7 +112,7 @@ pub enum ReleaseOutcome {
     },
 }
 
-/// The row of an id, with the data needed for a compare-and-set.
+/// The row of a lock, with the data needed for a compare-and-set.
 struct LoadedRow {
     /// The cluster's metadata, from which `fence_floor` is read. It is fetched after the row, so
     /// that the floor is at least as new as the row.
@@ -120,7 +120,7 @@ struct LoadedRow {
     key: IndexKey,
     /// Fencing tokens at or below this value are invalid.
     fence_floor: u64,
-    /// The ETag of the row, or `None` if the id has no row yet.
+    /// The ETag of the row, or `None` if the lock has no row yet.
     etag: Option<String>,
     row: RegisterRow,
 }
@@ -243,8 +243,8 @@ impl Registers {
         )?;
         match Box::pin(self.kv.write_strong(&loaded.key, update)).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(None),
-            // The fence floor rose during the write, so the row's fencing token is invalid. The
-            // same token may even have been issued before, in a row that was since lost.
+            // The fence floor rose during the write, so the token just written is invalid. Rows may
+            // have been rolled back, and a lost row may already have issued the same token.
             Ok(_) if fence_floor_of(&self.control.view(), &loaded.key) != loaded.fence_floor => {
                 Ok(None)
             }
@@ -252,8 +252,8 @@ impl Registers {
         }
     }
 
-    /// Grants an id to a session (one run of a program), unless another running session holds the
-    /// id. A retry is safe, because the current holder gets the same fencing token again.
+    /// Acquires the lock `id` for a session (one run of a program), unless another running session
+    /// holds it. A retry is safe, because the current holder gets the same fencing token again.
     pub async fn take(
         &self,
         caller: &Caller,
@@ -277,7 +277,7 @@ impl Registers {
             if let Some(etag) = loaded.etag.clone()
                 && holder == Some(session_id.as_str())
             {
-                // The session already holds the id. But it may have sent a release that timed out
+                // The session already holds the lock. But it may have sent a release that timed out
                 // and is still in flight. `read_settled` first commits or aborts every pending
                 // write, so such a release cannot take effect after this take.
                 let settled_value = Box::pin(self.kv.strong().read_settled(&loaded.key)).await?;
@@ -396,7 +396,7 @@ impl Registers {
         }
     }
 
-    /// Releases an id that is held under the fencing token `fence`. A retry is safe.
+    /// Releases a lock that is held under the fencing token `fence`. A retry is safe.
     pub async fn release(
         &self,
         register_name: &str,
@@ -433,7 +433,7 @@ impl Registers {
         }
     }
 
-    /// Frees an id on behalf of an operator, whichever program holds it.
+    /// Releases a lock on behalf of an operator, whichever program holds it.
     pub async fn force_release(
         &self,
         caller: &Caller,

@@ -157,7 +157,8 @@ pub fn may_define_sinks(caller: &Caller) -> bool {
     caller.may(Need::Operate) && caller.may(Need::Data)
 }
 
-/// Hides the cluster's internal sinks by reporting them as not found.
+/// Fails with "not found" for an internal sink, so that users cannot see it. The names of internal
+/// sinks start with `~`.
 pub fn check_not_internal(name: &str) -> Result<(), NodeError> {
     if name.starts_with('~') {
         Err(Reason::NotFound
@@ -290,9 +291,9 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Checks that all changes of a bucket have reached its change log, and that none is still in
-    /// an outbox (see [`Self::count_outboxes`]). After this check, the bucket's data can be removed
-    /// without any sink missing a change.
+    /// Checks that all changes of a bucket have reached its change log (see
+    /// `count_outboxes`). The bucket's data can then be removed without any sink missing a
+    /// change.
     pub async fn check_outboxes_empty(&self, bucket: &str) -> Result<(), NodeError> {
         if self.control.state().change_log_id(bucket).is_none()
             || self.count_outboxes(bucket).await? == 0

@@ -2,11 +2,11 @@
 //! changes in the change log of the internal sink [`SITE_SINK_NAME`]. It leases batches of changes
 //! from that log.
 //!
-//! All requests come from one site: the *calling site*, on which `ringfort site link` was run. It
+//! One site opens all connections: the *calling site*, on which `ringfort site link` was run. It
 //! uses the modules `driver` (background work), `flow` (batch transfer) and `line` (the HTTP
-//! connection). The other site handles the requests in `answer`. Both sites read and merge stored
-//! values through `transfer`. [`ringfort_proto::site::exchange`] explains why a deleted value never
-//! reappears.
+//! connection). The other site serves its requests in the module `answer`. Both sites read and
+//! merge stored values through `transfer`. [`ringfort_proto::site::exchange`] explains why a
+//! deleted value never reappears.
 
 mod answer;
 mod compare;

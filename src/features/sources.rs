@@ -1,7 +1,7 @@
 //! A source imports a file into a bucket on a schedule. [`ringfort_proto::sources`] has the
-//! replicated state and the safety checks. Each source has a scheduled task, which calls the module
-//! `run` for each import attempt. `run` downloads or copies the file through `fetch`. It uses
-//! `mirror` to remove the rows that are no longer in the file.
+//! replicated state and the safety checks. Each source has a scheduled task, which starts the
+//! import attempts. The module `run` performs one attempt. It downloads or copies the file through
+//! `fetch`, and uses `mirror` to remove the rows that are no longer in the file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,9 +45,7 @@ pub struct Sources {
     rows_written: AtomicU64,
     /// The sources whose last attempt on this node failed. Each maps to the run's scheduled time
     /// and an error summary that does not quote the file. The summaries exist only in this node's
-    /// memory. The replicated run history stores only the full error, which may quote the file. The
-    /// summaries exist only in this node's memory. The replicated run history has just the full
-    /// error, which may quote the file.
+    /// memory. The replicated run history stores only the full error, which may quote the file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 

@@ -129,10 +129,9 @@ impl TaskService {
         name: &str,
         document: &Document,
     ) -> Result<bool, NodeError> {
-        // Refuse to change the task of a source (a scheduled file import) directly. The Raft state
-        // machine refuses that too, but the request would not get that far. The `call` field of
-        // such a task holds an internal value, which the validation below would reject with a less
-        // helpful error.
+        // The task of a source (a scheduled file import) must not be changed directly. The Raft
+        // state machine enforces this too, but check it here for a helpful error. Otherwise the
+        // validation below would fail first, on the internal value in that task's `call` field.
         if self.control.state().source(name).is_ok() {
             let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
             return Err(Reason::Conflict.because(reason).into());
@@ -156,9 +155,9 @@ impl TaskService {
     }
 
     /// Restores a task from a backup. Its fencing tokens continue above any that the original
-    /// cluster may have issued after the backup. If the task already exists, only its fencing
-    /// tokens are raised. It may exist because, for example, the command `ringfort alone` created
-    /// it on demand.
+    /// cluster may have issued after the backup. The task may already exist, for example because
+    /// `ringfort alone` creates its task on first use. In that case, only the fencing tokens are
+    /// raised.
     pub async fn restore(
         &self,
         caller: &Caller,

@@ -1,8 +1,8 @@
 //! Generates keys for values that are appended to a topic (a set of keys with a common prefix). The
 //! keys are based on the time, and always increase.
 //!
-//! The file `appended` stores a time that is later than the timestamp of every generated key. After
-//! a restart, keys continue from that time, even if the clock was set back.
+//! A local file, named `appended`, stores a time that is later than the timestamp of every
+//! generated key. After a restart, keys continue from that time, even if the clock was set back.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,10 +47,10 @@ impl Topics {
         let mut key_generator = self.key_generator.lock().await;
         let (key, key_time_ms) = key_generator.next(self.cluster.earliest_time_ms(), random_u64());
 
-        // The stored time must be later than this key's timestamp, but by at most
-        // `STEP_BACK_MS_MAX`. Otherwise the file is rewritten. The stored time is too far ahead if
-        // the clock was set back by more than that limit, because the keys then restart from the
-        // clock's new time.
+        // Rewrite the file unless the stored time is later than this key's timestamp, by at most
+        // `STEP_BACK_MS_MAX`. The upper limit handles a clock that was set back by more than that
+        // amount. Keys then continue from the clock's new time, so the stored time must move back
+        // too.
         let covers_key = move |stored_time_ms: u64| {
             (key_time_ms + 1..=key_time_ms + STEP_BACK_MS_MAX).contains(&stored_time_ms)
         };

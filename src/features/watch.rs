@@ -102,7 +102,7 @@ impl Watches {
         }
     }
 
-    /// Returns the id of the named bucket. Buckets of every kind can be watched.
+    /// Returns the id of the named bucket, whatever the bucket's kind.
     async fn watchable_bucket_id(&self, bucket: &str) -> Result<BucketId, NodeError> {
         let view = self.control.view_with_bucket(bucket).await?;
         Ok(view.bucket_of_any_kind(bucket)?.id)

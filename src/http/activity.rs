@@ -9,8 +9,8 @@ use ringfort_observe::outcomes::{
 use ringfort_proto::access::scope::Need;
 
 pub(super) const DOWNLOADS: &str = "downloads";
-/// Requests to paths below `/d/`. The cluster's device routing table maps each such path to its
-/// target.
+/// Requests to paths below `/d/`. The cluster's routing table for devices decides which data each
+/// such path refers to.
 pub(super) const ROUTED_REQUESTS: &str = "routed requests";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
 pub(super) const DOCUMENT_FETCHES: &str = "fetches";

@@ -45,8 +45,8 @@ pub struct RequestPermits {
 /// caller's share, and the [`WaitTimes`].
 type SlotCell = Arc<Mutex<Option<(RequestSlot, Option<BodyMeter>, WaitTimes)>>>;
 
-/// The time that a request waited for its slot, and the time that it waited for its body. A request
-/// that does not wait skips reading the clock, and reports zero.
+/// How long a request waited for its slot, and how long for its body. Each is zero if there was no
+/// wait.
 type WaitTimes = (Duration, Duration);
 
 impl RequestPermits {
@@ -90,9 +90,9 @@ pub async fn acquire_slot(
     if let Some(share) = &share
         && route.method != "GET"
     {
-        // Refuse a write while the caller is over its share of response memory. (Taking zero bytes
-        // fails only in that case.) The check must come before the write: once a write has taken
-        // effect, its response is sent even if it exceeds the share.
+        // Refuse a write if the caller's unread responses already exceed its share of memory.
+        // (Taking zero bytes fails only in that case.) A later refusal is impossible: once a write
+        // has taken effect, its response must be sent.
         share.take(Pool::Responses, 0)?;
         if !share.is_single_client() {
             share.set_write_quota(node.configuration.current().token_bytes_per_hour);

@@ -264,9 +264,9 @@ pub fn forward_to_channel(
             let chunk = match reader.next_chunk().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
-                // `BUSY` means that the whole body has arrived, but no request slot (admission
-                // permit) is free. Treat that as the normal end. The consumer is a long-running job
-                // with its own permit, and needs no slot.
+                // After the last chunk, the body tries to acquire one of the node's request slots,
+                // and fails with `BUSY` if none is free. Treat that as the normal end of the body.
+                // The consumer is a long-running job with its own permit, and needs no slot.
                 Err(problem) if problem.code == BUSY => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };
@@ -372,8 +372,9 @@ fn bytes_outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
 /// that string.
 fn check_no_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL_ESCAPE: &[u8] = b"\\u0000";
-    // The search also matches `\\u0000`, which is an escaped backslash followed by plain text.
-    // Refusing that is harmless, because no valid name (of a bucket, for example) contains it.
+    // The search also matches `\\u0000`, an escaped backslash followed by `u0000`, which is no NUL.
+    // This false positive is harmless, because no valid name (of a bucket, for example) contains
+    // that text.
     let Some(offset) = bytes
         .windows(NUL_ESCAPE.len())
         .position(|window| window == NUL_ESCAPE)

@@ -225,9 +225,9 @@ impl OpenConnection {
                 Some((deadline, CloseReason::Abort)) => deadline
                     .saturating_duration_since(now)
                     .min(CLIENT_READ_TIMEOUT),
-                // No response is ready yet, and this task is not woken when one becomes ready. Such
-                // a response has at least `CLIENT_READ_TIMEOUT` until its first deadline, so check
-                // again after that time.
+                // No response is ready yet, so there is no deadline. This task is not woken when a
+                // response becomes ready, so it polls. Any new deadline is at least
+                // `CLIENT_READ_TIMEOUT` away.
                 None => CLIENT_READ_TIMEOUT,
             };
 

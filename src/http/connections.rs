@@ -24,7 +24,7 @@ use ringfort_runtime::outcomes::{Outcome, OutcomeCounters};
 const RESPONSES_WAITING_MAX: usize = 32;
 
 /// When the table is full, about `total_limit / EVICTION_BATCH_DIVISOR` connections are evicted at
-/// once. Batching saves time, because choosing what to evict requires a scan of all connections.
+/// once. Each eviction scans all connections, so batching saves scans.
 const EVICTION_BATCH_DIVISOR: usize = 150;
 /// How many stalled connections are evicted in one batch, to free the memory of their responses.
 const STALLED_EVICTION_BATCH: usize = 8;
@@ -173,8 +173,9 @@ impl ConnectionTable {
         })
     }
 
-    /// If `source` is at the per-address limit, evicts its longest-idle connection. Returns `None`
-    /// if an eviction is needed but all connections of `source` are busy.
+    /// If `source` is at the per-address limit, evicts its longest-idle connection. Loopback
+    /// addresses have no such limit. Returns `None` if an eviction is needed but all connections of
+    /// `source` are busy.
     fn evict_from_source(&self, source: SourceAddress) -> Option<()> {
         let mut open_connections = self.lock_open_connections();
         let Some(source_connections) = open_connections.by_source.get_mut(&source) else {

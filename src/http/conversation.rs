@@ -48,8 +48,9 @@ impl ConnectionContext {
         mut request: Request<Body>,
     ) -> impl Future<Output = io::Result<Response<ResponseBody>>> + Send + use<> {
         // Drop the request if the process has been paused since it accepted the connection. The
-        // client may have sent the request before the pause, and has then probably timed out. The
-        // local control socket is exempt, because its client is an operator, who keeps waiting.
+        // request may have been sent before the pause, and its client has probably timed out by
+        // now. The local control socket is exempt, because its client is an operator, who keeps
+        // waiting.
         let may_predate_pause =
             self.peer != Peer::ControlSocket && pulse::pause_count() != self.pause_count_at_accept;
 

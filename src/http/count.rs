@@ -379,9 +379,8 @@ impl<'r> RequestTracker<'r> {
             outcome.token_name = token_name.as_deref().unwrap_or_default();
         }
 
-        // For a call to the app, use the full elapsed time. Such a call releases its request slot
-        // like a long poll, so its wait was subtracted from `latency`. But that wait is real
-        // latency: it was spent on the app's code.
+        // For a call to the app, use the full elapsed time. Such a call is served as a long poll,
+        // so `latency` excludes the time in which the app's code ran. That time is real latency.
         let latency = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             self.started_at.elapsed()
         } else {
@@ -513,8 +512,8 @@ impl Drop for RequestTracker<'_> {
             return record_outcome(self.node, &activity.outcome(summary, "internal"));
         }
 
-        // The client has disconnected. Classify the elapsed time into ranges that each end just
-        // after a common client timeout.
+        // The client has disconnected. Label the outcome with the elapsed time. Each range ends
+        // just after a common client timeout.
         let detail = match self.started_at.elapsed().as_millis() {
             0..3_500 => "within 3 s",
             3_500..12_500 => "after 4 to 12 s",
@@ -528,9 +527,9 @@ impl Drop for RequestTracker<'_> {
         };
         self.label_long_poll(&mut outcome);
 
-        // An abandoned app call may also be recorded as a slow request, because the slowest calls
-        // are those that clients abandon. On other routes, a long duration may just be a long poll
-        // that the client requested.
+        // Record an abandoned app call as a slow request if it took long enough. Otherwise the
+        // slowest calls, which clients abandon, would be missed. Other routes are skipped, because
+        // their long requests may just be long polls.
         if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             outcome.duration = self.started_at.elapsed();
             if self

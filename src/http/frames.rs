@@ -25,8 +25,8 @@ const HEADER_BYTES: usize = 9;
 const SETTINGS_TYPE: u8 = 4;
 const PING_TYPE: u8 = 6;
 
-/// This bit is set in the stream id to corrupt a frame. PING and SETTINGS belong to no stream, so a
-/// nonzero stream id causes a connection error.
+/// Setting this bit in a frame's stream id corrupts the frame. PING and SETTINGS belong to no
+/// stream, so a nonzero stream id causes a connection error.
 const CORRUPT_BIT: u8 = 1;
 
 /// Tracks the frame boundaries in the input of one connection, starting after the HTTP/2 preface.

@@ -137,10 +137,10 @@ impl FramingChecker {
             Err(AmbiguousLine)
         };
         if line_check.is_err() {
-            // Corrupt the first byte of `rest`. The line ending should stay intact, because hyper
-            // responds only after it has seen the end of the request head. But if `rest` starts
-            // with the line ending, the line's earlier bytes have already been passed on. In that
-            // case, corrupt the line feed.
+            // Corrupt the line but not its ending, because hyper responds only after it has seen
+            // the end of the request head. So overwrite the first byte of `rest`. If `rest` starts
+            // with the line ending, hyper already has the line's text, and the line feed is
+            // overwritten as a last resort.
             let corrupt_offset = if matches!(rest.first(), Some(b'\r' | b'\n')) {
                 newline_offset
             } else {

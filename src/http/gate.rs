@@ -39,9 +39,8 @@ use ringfort_runtime::telemetry::Operation;
 /// The delay before a 429 response. It slows down a device that ignores `Retry-After` and retries
 /// in a tight loop. Without the delay, refusing such a device would cost as much as serving it.
 pub(super) const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
-/// How long a rate-limited range request may wait to be admitted. Such a request waits instead of
-/// getting a 429 at once, because firmware updaters read a file in small ranges, and abort at the
-/// first 429.
+/// How long a rate-limited range request may wait to be admitted. Firmware updaters read a file in
+/// small ranges and abort at the first 429, so such a request is delayed before it is refused.
 const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of nodes in [`NODES_HEADER`]. With this many, at least one listed node is
 /// likely to be up, and the header still fits any client's size limit.
@@ -353,10 +352,10 @@ fn authorize_app_request(request: &mut Request, route: &Route) -> Result<(), Pro
         request.uri(),
     )?;
 
-    // Also charge writes on `Need::Data` routes. Those routes are not marked `uses_write_quota`,
-    // because devices cannot call them directly. Through the app, however, a device can cause such
-    // a write. Batches and file uploads are not charged here, because their handlers charge the
-    // write quota themselves.
+    // Devices cannot call `Need::Data` routes directly, so those routes are not marked
+    // `uses_write_quota`. A device can still write to them through the app, so charge them here
+    // too. Batches and file uploads are skipped, because their handlers charge the quota
+    // themselves.
     let uses_write_quota =
         route.uses_write_quota || (route.required_rights == Need::Data && route.method != "GET");
     if uses_write_quota
@@ -586,9 +585,8 @@ pub(super) fn add_security_headers(response: &mut Response, cache_policy: Option
     headers
         .entry(header::X_CONTENT_TYPE_OPTIONS)
         .or_insert(const { HeaderValue::from_static("nosniff") });
-    // Skip the default referrer policy if the response has a content security policy. Such a
-    // response is a console page, which sets its own referrer policy, or a stored value, which is
-    // forbidden to load other resources.
+    // Two kinds of response have a content security policy, and neither needs the default referrer
+    // policy. A console page sets its own. A stored value is forbidden to load other resources.
     if !headers.contains_key(header::CONTENT_SECURITY_POLICY) {
         headers
             .entry(header::REFERRER_POLICY)

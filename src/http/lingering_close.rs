@@ -112,8 +112,8 @@ impl<S> LingeringStream<S> {
             } else if remaining_preface.starts_with(input) {
                 Protocol::Preface(matched_bytes + input.len())
             } else {
-                // The input is HTTP/1. Earlier reads may have matched the start of the preface, so
-                // the framing checker has not seen them. Pass those bytes to it now.
+                // The input is HTTP/1. The framing checker has not seen the earlier bytes that
+                // happened to match the start of the HTTP/2 preface. Pass them to it now.
                 self.framing_checker
                     .inspect(&mut H2_PREFACE.get(..matched_bytes).unwrap_or_default().to_vec());
                 Protocol::Http1

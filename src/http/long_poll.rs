@@ -96,8 +96,8 @@ pub fn respond(
     }))
 }
 
-/// Responds with `deferred_response` after the request's slot is released. The caller must limit
-/// the number of such futures itself.
+/// Responds with `deferred_response` after the request's slot is released. This function takes no
+/// permit, so the calling code must limit the number of waiting requests.
 pub fn respond_without_slot(deferred_response: BoxFuture<'static, Response>) -> Response {
     let mut placeholder = PLACEHOLDER_STATUS.into_response();
     placeholder

@@ -32,10 +32,10 @@ pub fn api_callback(routes: ServedRoutes) -> NestedRequestHandler {
                 )
             };
 
-            // A queue job gets a longer time limit. The job runs as a method call on one of the
-            // app's objects, and that call's own timeout must expire first, because only that
-            // timeout counts as a failed attempt. If `time_limit` expired first, a slow job would
-            // never use up its attempts, and would be retried forever.
+            // A request that runs a queue job gets a longer `time_limit`, so that the timeout of
+            // the job's method call in the app expires first. Only that timeout counts as a failed
+            // attempt. Otherwise a slow job would never use up its attempts, and would be retried
+            // forever.
             let time_limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
                 3 * REPLY_TIME
             } else {

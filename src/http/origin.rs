@@ -6,8 +6,8 @@ use axum::http::{HeaderMap, HeaderName, Uri, header};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The media types that our pages send. `text/plain` is absent because a cross-site form can send
-/// it without a preflight.
+/// The media types that this node's pages send. `text/plain` is excluded: with that type, a
+/// cross-site form could send JSON text without a CORS preflight.
 const ALLOWED_BODY_TYPES: [&str; 3] = [
     "application/x-www-form-urlencoded",
     "multipart/form-data",
@@ -35,9 +35,9 @@ pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, is_https: bool) -> 
 }
 
 /// Whether the browser reports that a page of another origin has sent the request. The deployed
-/// app's pages count as another origin, because they use another port. The cookie attribute
-/// `SameSite` does not protect against those pages. It ignores the port, so the browser sends the
-/// console's session cookie with their requests.
+/// app's pages count as another origin, because they use another port. This check is needed for
+/// those pages: `SameSite` ignores the port, so the browser sends the console's session cookie with
+/// their requests.
 pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     headers
         .get_all(SEC_FETCH_SITE)

@@ -338,9 +338,8 @@ impl Problem {
             |code| new_problem(StatusCode::SERVICE_UNAVAILABLE, code).with_outcome("failed");
 
         match error {
-            // These quotas (shares) apply per node: one for each token, and one for all anonymous
-            // visitors together. A client that has used up such a quota should try another node, so
-            // it gets the same response as from a busy node.
+            // The quota (share) of a token, or of all anonymous visitors together, applies per
+            // node. Another node may still serve the client, so respond as a busy node does.
             NodeError::Busy
             | NodeError::ShareUsedUp {
                 owner: ShareOwner::Token(_) | ShareOwner::AllVisitors,

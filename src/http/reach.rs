@@ -24,8 +24,7 @@ pub enum AccessedData {
     Nothing,
     /// The key in the path.
     Key,
-    /// One id in a register (a bucket that grants each id to one holder at a time). The id is one
-    /// segment of the path.
+    /// One lock in a register (a bucket of locks). The lock's id is one segment of the path.
     RegisterId,
     /// The keys that begin with `?prefix=`, in the bucket that the path names.
     KeysUnderPrefix,
@@ -148,9 +147,9 @@ pub(super) fn check_raw_access_in_path(
     check_raw_access(node, caller, need, &path::RESOURCE_PARAM.extract(uri)?)
 }
 
-/// Requires additional rights for raw key-value access if the bucket holds the deployed app's
-/// objects or a queue's jobs. Without this check, a client device could bypass the app's handler,
-/// or read delayed jobs.
+/// Requires additional rights for raw access, that is, key-value requests to a bucket that holds
+/// the deployed app's objects or a queue's jobs. Without this check, a client device could bypass
+/// the app's handler, or read delayed jobs.
 pub fn check_raw_access(
     node: &Node,
     caller: &Caller,

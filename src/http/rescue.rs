@@ -1,7 +1,7 @@
-//! The access middleware of the rescue console. The rescue console is the set of diagnostics pages
-//! that a node serves after all attempts to start have failed. It uses the same listeners as a
-//! running node, and checks the host, caller and rights in the same way. Only operators can sign
-//! in. Requests for any other route are refused with advice on where to go.
+//! The access middleware of the rescue console: the diagnostics pages that a node serves after all
+//! attempts to start have failed. The console uses the same listeners as a running node, and checks
+//! the host, caller and rights in the same way. Only operators can sign in. A request for a route
+//! outside the console gets a 503 that advises using another node.
 
 use std::sync::Arc;
 

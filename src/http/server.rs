@@ -277,8 +277,9 @@ impl Listeners {
             .collect()
     }
 
-    /// Serves until `stop` is true, then gives requests in flight `SHUTDOWN_GRACE` to finish. If
-    /// `node` is given, it records the connections that are refused before their first request.
+    /// Serves until `stop` is true, then gives requests in flight `SHUTDOWN_GRACE` to finish.
+    /// Connections that are refused before their first request are recorded in `node`, if one is
+    /// given.
     pub async fn serve(
         self,
         routes: impl Into<ServedRoutes>,
@@ -548,10 +549,10 @@ impl Server {
             connection_context
                 .respond(request)
                 .map_ok(move |mut response| {
-                    // Tell the client that the connection closes after a 413. hyper closes it
-                    // because the request body was not read, but may decide that only after it has
-                    // sent the response head. Without this header, the client would send its next
-                    // request on this connection, and lose that request.
+                    // After a 413, hyper closes the connection, because the request body is unread.
+                    // hyper may decide that too late to announce it in the response head, so add
+                    // the header here. Otherwise the client would send its next request on this
+                    // connection, and lose that request.
                     if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
                         response
                             .headers_mut()

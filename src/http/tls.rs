@@ -65,7 +65,7 @@ struct ServerConfigs {
 impl ServerConfigs {
     /// Chooses the configuration by the client's preferred cipher suite.
     /// - Most clients prefer AES-256 with SHA-384. They get the server's order, which selects
-    ///   AES-128 with SHA-256, because processors compute those two in hardware.
+    ///   AES-128 with SHA-256. Processors compute both AES-128 and SHA-256 in hardware.
     /// - Any other client gets its own order. For example, a client that prefers ChaCha20 lacks AES
     ///   hardware.
     fn for_client(&self, offered_suites: &[CipherSuite]) -> Arc<ServerConfig> {

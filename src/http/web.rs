@@ -78,10 +78,10 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     }
 
     node.web.count_refusal();
-    // Only two kinds of refusal also enter the outcome counters: a server error, and a 401 for a
-    // non-browser client on a handler path. For example, a webhook sender gets such a 401 if its
-    // target path is no longer public. A browser's 401 is left out, because it is the normal start
-    // of a sign-in.
+    // The per-result request metrics (`request_outcomes`) count only two kinds of refusal: a server
+    // error, and a 401 for a non-browser client on a handler path. For example, a webhook sender
+    // gets such a 401 if its target path is no longer public. A browser's 401 is left out, because
+    // it is the normal start of a sign-in.
     let is_api_client_unauthorized = problem.status == StatusCode::UNAUTHORIZED
         && is_handler_path(request.uri().path())
         && !is_shown_in_browser(request);
@@ -162,7 +162,7 @@ async fn call_handler(
     };
 
     // A request with a token goes to the access middleware, which checks the token as on any other
-    // port. Only device tokens are refused here.
+    // port. Device tokens are the exception: this port refuses them.
     let token = peer::token(request.headers());
     if token.as_deref().is_some_and(fleets::is_device_token) {
         let detail =

@@ -132,16 +132,16 @@ impl Hub {
         self.contact_server(&settings, details).await
     }
 
-    /// While the cluster has no majority, this machine buffers its audit entries and its changes to
-    /// the vendor's requests and offers. This function tries again to commit them through Raft.
+    /// Tries again to commit what this machine buffered while the cluster had no majority: audit
+    /// entries, and changes to the vendor's requests and offers.
     async fn commit_buffered_changes(&self) {
         self.ledger.commit_buffered_commands().await;
         self.bundles.audit_oldest_pending_step().await;
     }
 
     /// Whether this machine is responsible for the cluster's check-ins. Normally that is the first
-    /// live member. A later member also checks in, but only while every live member before it has
-    /// the alarm `CheckInFailing`.
+    /// live member. Any other member checks in only while all live members before it have the alarm
+    /// `CheckInFailing`.
     fn is_responsible_machine(&self) -> bool {
         let live_members = self.cluster.live_members();
         let state = self.control.state();
@@ -242,8 +242,9 @@ impl Hub {
 
         if let Ok(mut offers) = result {
             // Install an offer only if this check-in reported that the cluster is ready to install,
-            // and did not list the offer as skipped. The hub returns skipped offers too, but only
-            // so that the console can display them. It has not approved them for installation here.
+            // and did not list the offer as skipped. The hub returns skipped offers only so that
+            // the console can display them. It has not approved them for installation on this
+            // cluster.
             offers.retain(|offer| installs_now && !skipped_offers.contains(&offer.id));
             self.spawn_automatic_actions(offers);
         }

@@ -1,7 +1,7 @@
 //! Holds the vendor's requests for diagnostics bundles, its update offers, and the result of this
 //! machine's last check-in (the periodic contact with the vendor). Requests and offers are
-//! replicated by Raft. But a customer needs support most when the cluster has no majority. So a
-//! change that Raft cannot commit still takes effect on this machine, and is buffered in memory
+//! replicated by Raft. A change that Raft cannot commit still takes effect on this machine, because
+//! a customer needs support most when the cluster has no majority. The change is buffered in memory
 //! until it can be committed.
 
 use std::fmt::Display;
@@ -42,7 +42,7 @@ const FAILED_INTERVALS_BEFORE_ALARM: u32 = 4;
 #[serde(default)]
 pub struct LastCheckIn {
     pub(crate) machine: String,
-    /// The vendor's server and mail address at the time of this record. The record is reset if
+    /// The server and the mail address that the check-in was sent to. This whole struct is reset if
     /// either changes.
     #[serde(rename = "origin")]
     destinations: String,

@@ -60,8 +60,9 @@ pub struct Hub {
     /// limit. A failed upload counts too, because the hub may still have received the bundle.
     automatic_upload_times: Mutex<Vec<Instant>>,
     /// Whether the last summary reported the cluster as `failing`. While this is set, the site
-    /// checks in more often, so that the hub soon learns of a recovery. A change in the alarms also
-    /// triggers an early check-in, but a cluster can recover without any such change.
+    /// checks in more often, so that the hub soon learns of a recovery. The early check-in after a
+    /// change in the alarms is not enough, because a cluster can recover while its alarms stay the
+    /// same.
     has_reported_failing: AtomicBool,
     /// When this machine last attempted an automatic installation.
     last_install_attempt_at: Mutex<Option<Instant>>,

@@ -482,10 +482,10 @@ impl Hub {
         };
         let bytes = worker::run_blocking("downloading a package", download).await?;
 
-        // The review verifies the package and plans its deployment. Someone may have deployed a
-        // newer version during the download, so repeat `check_is_upgrade` after the review. A
-        // deployment after that check is detected too: the plan records the app's revision, and
-        // `deploy` fails if the revision has changed.
+        // Someone may have deployed a newer version during the download, so repeat
+        // `check_is_upgrade`. Do so after `review_offer`, which records the app's current revision
+        // in the plan. `deploy` fails if that revision has changed, so it detects any deployment
+        // that the check misses.
         let review = Box::pin(
             self.deployments
                 .review_offer(bytes.into(), &offer.id.version),
@@ -508,8 +508,8 @@ impl Hub {
     }
 
     /// Records a failure as a refusal of the offer, or clears the refusal after a success. A
-    /// refusal that demands an admin (`needs_admin_at_revision`) is not cleared. The success may
-    /// have been just an `OfferAction::Check`, which does not approve an automatic installation.
+    /// refusal with `needs_admin_at_revision` is kept, because the success may have been only an
+    /// `OfferAction::Check`, which does not approve an automatic installation.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),

@@ -230,9 +230,9 @@ impl Hub {
         }
     }
 
-    /// Reports to the hub at once that a request was answered. Normally one designated machine
-    /// contacts the hub for the whole cluster. But if the cluster has no majority, the designated
-    /// machine does not learn of the answer. So the machine that answered reports it directly.
+    /// Tells the hub at once that this machine has answered a request. Normally one designated
+    /// machine contacts the hub for the whole cluster. But the answer is replicated by Raft, so
+    /// without a majority it would not reach that machine.
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {

@@ -28,9 +28,9 @@ pub mod walk;
 /// The largest value that a list shows beside its key.
 const SHORT_VALUE_BYTES_MAX: usize = 4096;
 
-/// The longest time that a list request keeps fetching if it has skipped any keys, such as deleted
-/// or expired ones. It then returns a short page. The limit is below the timeouts of common
-/// clients.
+/// A list request may have to skip many keys, such as deleted or expired ones. Once it has skipped
+/// any, it stops fetching after this time and returns a short page. The time is below the timeouts
+/// of common clients.
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A page accepts no more values once their total size reaches this limit.

@@ -145,11 +145,11 @@ impl Keys {
                     .await
             }
             (Action::Delete, Some((_, strong_bucket))) => {
-                // The two parts are deleted separately, so order the steps to avoid a half-deleted
-                // record. Deleting the strong fields needs only a majority of the replicas, so
-                // first check with a read that a majority is reachable. Next delete the merged
-                // fields, which can fail for many more reasons, such as a full change log. Delete
-                // the strong fields last.
+                // The two parts cannot be deleted atomically, so order the steps to make a
+                // half-deleted record unlikely. First read the strong fields, which proves that a
+                // majority is reachable. Their deletion needs nothing more, so it goes last. The
+                // deletion of the merged fields goes in between, because it can fail for many more
+                // reasons, such as a full change log.
                 self.read_strong(&IndexKey::new(strong_bucket.id, key))
                     .await?;
                 let receipt = self

@@ -230,8 +230,9 @@ impl Keys {
         })
     }
 
-    /// Like [`Self::next_version`], but keeps the timestamp above the bucket's timestamp floor, a
-    /// lower bound that a restore may set. If `rule` prescribes a timestamp, uses that one.
+    /// Like [`Self::next_version`], but uses the timestamp that `rule` prescribes, if any. Also
+    /// applies the bucket's timestamp floor, which a restore may set: a key without a stored
+    /// version gets a timestamp above that floor.
     fn next_version_for_rule(
         &self,
         rule: MintRule<'_>,
@@ -337,9 +338,9 @@ impl Keys {
         Ok(pending)
     }
 
-    /// Builds the object of a restored key, for the caller to merge into the key's replicas. The
-    /// object's dots use a new random actor (writer id). Their counters do not come from the
-    /// partition's counter, so with this node's usual actor they could collide with other dots.
+    /// Builds the object of a restored key, for the caller to merge into the key's replicas. Its
+    /// dots are numbered from 1, not by the partition's counter. They get a new random actor
+    /// (writer id), so that they cannot collide with this node's other dots.
     pub(super) fn mint_restored(
         &self,
         key: &IndexKey,
@@ -422,9 +423,10 @@ impl Keys {
             return AddNotePolicy::NoNotes;
         }
 
-        // The notes must be kept longer unless all owners (replicas) are stable, because an owner
-        // that was unreachable may still deliver a duplicate of an increment. An owner is stable if
-        // it has been up since this cutoff, and so has had time to replicate all its writes.
+        // An owner (replica) that was unreachable may still deliver a duplicate of an increment. So
+        // the notes may expire with the write's deduplication record only if all owners are
+        // *stable*. An owner is stable if it has been up since this cutoff, and so has had time to
+        // replicate all its writes.
         let stable_cutoff_ms = MonotonicTime::now()
             .as_millis()
             .saturating_sub(time::millis(IDEMPOTENCY_KEY_TTL));

@@ -59,8 +59,9 @@ impl Keys {
                 action: Action::Delete,
                 ..
             } => (0, Content::Tombstone),
-            // This node cannot log these operations, because it does not know their resulting
-            // value, such as the result of a patch. The key's replicas log any new version later.
+            // Only a put or a delete has a value that is known in advance, and so can be logged
+            // here. If another operation, such as a patch, creates a version, the key's replicas
+            // log it later.
             Operation::Write { .. }
             | Operation::Read
             | Operation::Trim(_)

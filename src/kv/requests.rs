@@ -201,8 +201,8 @@ impl Keys {
         Ok(owners)
     }
 
-    /// Writes one key of `bucket` only. The strong fields of a record (a value in a `map` bucket)
-    /// are stored in a separate bucket, so they need their own call.
+    /// Writes a key in `bucket` alone. A value in a `map` bucket may also have strong fields, which
+    /// are stored in a separate bucket and need a separate call.
     pub(super) async fn put_into_bucket(
         &self,
         view: &View,
@@ -533,9 +533,9 @@ impl Keys {
 
         let local_node = self.local_node();
         let is_sole_owner = self.is_sole_owner(assignment);
-        // A patch without an idempotency key must not be retried. A retry is recognized by its
-        // operation id in the key's deduplication records. On a frequently written key, that record
-        // may be evicted before the retry arrives. A counter increment would then be applied twice.
+        // A patch without an idempotency key must not be retried, because a counter increment could
+        // be applied twice. The deduplication record of the first attempt does not prevent that: on
+        // a frequently written key, it may be evicted before the retry arrives.
         let must_not_repeat = matches!(request.update.action, Action::Patch(_))
             && !request.update.has_idempotency_key;
 
@@ -596,8 +596,8 @@ impl Keys {
         };
 
         match result {
-            // If this node stored the write as the sole owner, it must report a later failure as an
-            // unknown outcome, not as a write without effect.
+            // Pass these results on. If this node was the sole owner, it has already stored the
+            // write, so any other error becomes an unknown outcome.
             Err(NodeError::OutcomeUnknown { .. }) | Ok(_) => result,
             Err(_) if is_sole_owner => Err(NodeError::OutcomeUnknown {
                 acked_by: vec![local_node],
@@ -834,8 +834,9 @@ impl Keys {
     ) -> bool {
         match reference {
             Some(reference) if object.context.includes(&reference.context) => true,
-            // The key was absent in `reference`. A strong key keeps no history while absent, so its
-            // `object` could predate a deletion and does not count as later.
+            // The key was absent in `reference`, so `object` normally is later. That is not certain
+            // for a strong key: a deleted strong key also reads as absent, and `object` could
+            // predate the deletion.
             None => !self.is_strong(key),
             Some(reference) => {
                 self.is_strong(key)

@@ -37,9 +37,8 @@ const TASK_ROW_OVERHEAD_BYTES: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
 /// The delay between two attempts to write a row.
 const ROW_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// A row's expiry time counts as equal to the stored one if they differ by at most this much. An
-/// exact match is unlikely, because a row has only a TTL, and its expiry time is computed from the
-/// current time.
+/// A row's expiry time counts as equal to the stored one if they differ by at most this much. They
+/// rarely match exactly, because the row's is computed as the current time plus its TTL.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
 /// How long to retry a row of [`Keys::put_merged_row`]. Such a row may be dozens of MiB in size.
 const MERGED_ROW_TIMEOUT: Duration = Duration::from_secs(60);

@@ -9,9 +9,10 @@
 //!    from the time of the snapshot.
 //!
 //! The snapshot is consistent: if it contains a write B, it also contains every write A that
-//! completed before B began. B is in the frozen data, so B began before step 2. Hence A completed
-//! before step 2, while no node had resumed. A's write quorum overlaps the read quorum, so some
-//! node of the read quorum acknowledged A before pausing. That node has A in its frozen data.
+//! completed before B began. B is in the frozen data, so B began before step 2, and so A completed
+//! before step 2. No node had resumed by then, so the nodes of A's write quorum acknowledged A
+//! before they paused. That quorum overlaps the read quorum, so some node of the read quorum has A
+//! in its frozen data.
 
 pub(crate) mod local;
 

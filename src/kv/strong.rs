@@ -181,9 +181,9 @@ impl Strong {
     }
 
     /// Like [`Self::read_settled`], but uses a single-round read if this node is an owner and made
-    /// the key's last proposal. Such a read cannot miss a proposal in flight. A proposal by another
-    /// node must start with a prepare round, which the read would see. A proposal by this node
-    /// shows in the local replica, or as a taken or revoked entry in `self.promises`.
+    /// the key's last proposal. That read cannot miss a proposal in flight. Another node's proposal
+    /// must begin with a prepare round, whose promises the read would see. This node's own proposal
+    /// shows in the local replica, or has taken the key's cached promise from `self.promises`.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -293,10 +293,9 @@ impl Strong {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
 
-        // Cache the promise only if this node is an owner and is ready to serve. Only then does the
-        // node know the timestamps of the partition's purged tombstones. The first write's ballot
-        // must exceed those timestamps, or a retry of that write could not determine whether it
-        // took effect.
+        // The first write's ballot must exceed the timestamps of the partition's purged tombstones.
+        // Otherwise a retry of that write could not determine whether it took effect. Only an owner
+        // that is ready to serve knows those timestamps, so no other node caches the promise.
         let is_owner = view.bucket_info(key.bucket()).is_some_and(|bucket_info| {
             assignment.is_owner(self.cluster.identity.node, bucket_info.replication)
         });
@@ -586,9 +585,9 @@ impl Strong {
         let frame = loop {
             match timeout(CHECK_INTERVAL, &mut response).await {
                 Ok(frame) => break frame?,
-                // Keep the key contended, so that its other requests are forwarded too. If this
-                // node proposed one of them, nobody could determine whether an earlier attempt of
-                // this request took effect.
+                // Keep the key contended, so that its other requests are forwarded too. The cell
+                // records only each node's latest proposal. A new proposal by this node would erase
+                // the evidence of whether an earlier attempt of the forwarded request took effect.
                 Err(_) if self.is_reachable(first_owner) => self.mark_contended(key),
                 Err(_) => return Err(NoResponse::Unanswered),
             }

@@ -2,7 +2,7 @@
 //! miss the new page, because it watches only the files that it has already embedded.
 
 fn main() {
-    // Only `static/legal` is embedded, but that folder may not exist yet, so watch its parent.
+    // The embedded folder `static/legal` may not exist yet, so watch its parent.
     println!("cargo:rerun-if-changed=../../static");
     for folder in ["guides", "operation", "reference", "internals"] {
         println!("cargo:rerun-if-changed=../../docs/{folder}");

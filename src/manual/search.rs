@@ -21,9 +21,9 @@ const HITS_MAX: usize = 30;
 /// At most this many occurrences of a word add to a section's score, so that long sections do not
 /// always win.
 const OCCURRENCES_MAX: usize = 4;
-/// The bonus that a query word earns for each of three conditions: the word is in the section's
-/// heading, the word is in the page's title, and the section contains the whole multi-word query as
-/// a phrase. One bonus outweighs any number of occurrences of the word.
+/// A query word earns this bonus if it is in the section's heading, and again if it is in the
+/// page's title. Each word earns it once more if the section contains a multi-word query as an
+/// exact phrase. One bonus outweighs any number of occurrences of the word.
 const SCORE_BONUS: usize = 2 * OCCURRENCES_MAX;
 /// Approximately how many bytes of context an excerpt shows before the first match.
 const EXCERPT_LEAD_BYTES: usize = 60;

@@ -120,9 +120,9 @@ impl NavigationGroup {
 }
 
 impl NavigationEntry {
-    /// Returns an entry for the link, or `None` if the link is not served, has an anchor or leads
-    /// to the index page. The entry is current if `current_path` is the linked page or a page below
-    /// it.
+    /// Returns an entry for the link. Returns `None` if the link has an anchor, leads to the index
+    /// page or leads outside the manual. The entry is current if `current_path` is the linked page
+    /// or a page below it.
     fn new(link: &'static Link, current_path: &str) -> Option<Self> {
         let LinkTarget::Served(path) = &link.target else {
             return None;

@@ -476,8 +476,9 @@ impl Endpoint {
         Ok(response.head.status.as_u16())
     }
 
-    /// Sends a POST without a body. Returns the status, the beginning of the response body, and the
-    /// [`retry_after`] delay. After an error the server may have received the request.
+    /// Sends a POST without a body. Returns the status, the first `TASK_TEXT_BYTES_MAX` bytes of
+    /// the response body, and the [`retry_after`] delay. After an error the server may have
+    /// received the request.
     pub async fn post_empty(
         &self,
         stream: Box<dyn Stream>,

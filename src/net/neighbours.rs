@@ -31,7 +31,7 @@ fn read_table() -> String {
 }
 
 /// Whether the table shows an unanswered ARP request for `address`. Such an entry has the flags
-/// `0x0`. After a header line, the first columns are address, hardware type and flags.
+/// `0x0`. The table has a header line, and its first columns are address, hardware type and flags.
 fn is_unanswered(table: &str, address: IpAddr) -> bool {
     table.lines().skip(1).any(|line| {
         let mut columns = line.split_whitespace();

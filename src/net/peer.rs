@@ -66,8 +66,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on concurrent join requests, because each request causes a Raft command.
 const JOIN_REQUESTS_MAX: usize = 8;
 /// If two processes have the same node id, only the newer process is admitted. The older process is
-/// admitted again once the newer one has been silent for this long. The timeout exceeds the
-/// duration of any restart, so that the two processes do not alternate.
+/// admitted again once the newer one has been silent for this long. The timeout is longer than any
+/// restart, so that the older process does not take over while the newer one restarts.
 const DUPLICATE_NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on crash reports that are received concurrently. Each is written to a file and synced.
 const CRASH_REPORTS_MAX: usize = 4;
@@ -124,9 +124,9 @@ pub trait Inbox: Send + Sync + 'static {
     /// node. The certificate itself has already been verified.
     fn is_key_trusted(&self, certificates: &PresentedCertificates) -> bool;
 
-    /// Whether a node that is missing from the local member list may use the control lane. Such a
-    /// node may be a new member, and this node can learn that only through the control lane. A
-    /// removed node may use the lane only while it is still a Raft voter.
+    /// Whether a node that is missing from the local member list may use the control lane. The list
+    /// may be stale, and updates to it arrive only on that lane. A removed node may use the lane
+    /// only while it is still a Raft voter.
     fn may_use_control_lane(&self, node: NodeId) -> bool;
 
     /// Handles the discovery that two machines have the same node id, possibly this node's id.
@@ -301,7 +301,7 @@ impl Peers {
     }
 
     /// Switches new connections to the certificates in `identity`. Existing connections stay open,
-    /// because trust in a peer rests on its pinned key.
+    /// because a peer is trusted for its pinned key, not for a particular certificate.
     pub fn renew_certificates(&self, identity: &PeerIdentity) -> io::Result<()> {
         *self.0.tls.write() = PeerTls::new(identity).map_err(io::Error::other)?;
         Ok(())
@@ -604,7 +604,7 @@ impl Shared {
         }
     }
 
-    /// Returns when the peer is forgotten or the transport stops.
+    /// Waits until the peer is forgotten or the transport stops.
     async fn wait_until_peer_closed(&self, peer: &Peer) {
         let mut is_forgotten = peer.is_forgotten.subscribe();
         tokio::select! {

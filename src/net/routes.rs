@@ -30,9 +30,10 @@ pub fn interface_to(address: IpAddr) -> Option<String> {
     select_interface(&table, address).map(ToOwned::to_owned)
 }
 
-/// Selects the interface for `address` from the text of the routing table. After a header line, the
-/// columns are interface, destination, gateway, flags, reference count, use count, metric, mask and
-/// more. Addresses are in native byte order. The longest prefix wins, then the lowest metric.
+/// Selects the interface for `address` from the text of the routing table. The table has a header
+/// line, and its columns are interface, destination, gateway, flags, reference count, use count,
+/// metric, mask and more. Addresses are in native byte order. The longest prefix wins, then the
+/// lowest metric.
 fn select_interface(table: &str, address: Ipv4Addr) -> Option<&str> {
     let address = u32::from_ne_bytes(address.octets());
     let matching_routes = table.lines().skip(1).filter_map(|line| {

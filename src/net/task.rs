@@ -96,7 +96,7 @@ impl TaskSet {
         }
     }
 
-    /// Returns once [`Self::close`] is called.
+    /// Waits until [`Self::close`] is called.
     pub(super) async fn wait_for_stop(&self) {
         let mut stop_receiver = self.stop_signal.subscribe();
         // This cannot fail, because `self` holds the sender.

@@ -42,9 +42,9 @@ pub struct PeerIdentity {
     /// authorities are trusted, and the string holds both certificates.
     pub authority_pem: String,
     /// This node's certificate, which names the cluster and the node, followed by its admission
-    /// chain. The chain's first certificate is for this node's key, and is signed by the member
-    /// that admitted this node. The next is for that member's key, and so on. A peer that has not
-    /// pinned (recorded) this node's key yet follows the chain to a key that it has pinned.
+    /// chain. In that chain, the member that admitted this node certifies this node's key. The next
+    /// certificate does the same for that member's key, and so on. A peer that has not pinned
+    /// (recorded) this node's key yet can follow the chain to a key that it has pinned.
     pub certificate_pem: String,
     pub key_pem: Redacted<String>,
 }

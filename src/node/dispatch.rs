@@ -112,9 +112,9 @@ impl Node {
                 self.cluster.observe_log_timestamp(frame.log_stamp);
 
                 // The purge floor is the watermark up to which tombstones were purged. The response
-                // carries the floor that applied when its data was read. Read the floor before the
-                // data. Otherwise a concurrent purge could raise the floor in between, and the
-                // response would carry too high a floor.
+                // must not claim a higher floor than the one that applied when its data was read. A
+                // concurrent purge can raise the floor at any time, so read the floor before the
+                // data.
                 let partition = frame.partition();
                 let purge_floor = partition.map_or(0, |partition| {
                     self.raise_and_get_purge_floor(partition, &frame)
@@ -148,8 +148,9 @@ impl Node {
     /// that Raft replicates). Histories can diverge after a disaster recovery. An id in the
     /// request, such as a bucket id, may then mean different things on the two nodes.
     ///
-    /// For a data request, this node first waits until it has applied enough of the Raft log to
-    /// compare the histories. Returns false if that wait fails.
+    /// For a data request, this node first waits until it has applied the Raft log up to the
+    /// sender's `history_mark`, so that the histories can be compared. Returns false if that wait
+    /// fails.
     async fn shares_history(
         &self,
         history_mark: Option<HistoryMark>,
@@ -183,8 +184,8 @@ impl Node {
     }
 
     /// Returns this node's purge floor (the watermark of tombstone purging) for a partition. If the
-    /// request reads objects, first raises the floor to the sender's floor. Otherwise the sender
-    /// would discard the objects, as it does whenever the responder's floor is lower than its own.
+    /// request reads objects, first raises this node's floor to the sender's. The sender discards
+    /// any objects that come from a node with a lower floor than its own.
     fn raise_and_get_purge_floor(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
         if matches!(
             frame.request,

@@ -105,9 +105,9 @@ pub mod options;
 /// Holds the subsystems of one node. To add a subsystem, define a struct for it, like [`Backups`],
 /// and add a field to [`NodeSubsystems`].
 ///
-/// The trait object hides the subsystems' types from the compiler. This shortens compilation. With
-/// the types visible, the compiler would inspect all of them to prove that each request handler is
-/// `Send`. It would also instantiate their destructors in each crate that drops a `Node`.
+/// The trait object shortens compilation by hiding the subsystems' types. If they were visible, the
+/// compiler would inspect all of them to prove that each request handler is `Send`. It would also
+/// instantiate their destructors in each crate that drops a `Node`.
 #[derive(Clone)]
 pub struct Node(Arc<dyn Borrow<NodeSubsystems> + Send + Sync>);
 

@@ -21,8 +21,9 @@ use ringfort_runtime::error::NodeError;
 
 /// The delay between attempts to advance the migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A member's `Liveness` is undetermined until it has been continuously up, or continuously down,
-/// for this long. Until then, the migration waits for the member to announce which release it runs.
+/// A member counts as up or down only once it has been in that state for this long. Until then its
+/// `Liveness` is `Undetermined`, and the migration waits for the member to announce which release
+/// it runs.
 const LIVENESS_SETTLE_TIME: Duration = Duration::from_secs(15);
 /// How often this node logs why the migration is blocked.
 const WARNING_INTERVAL: Duration = Duration::from_secs(20);

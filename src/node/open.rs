@@ -86,10 +86,9 @@ pub async fn open(
     unused::finish_cluster_change(&data_dir)?;
 
     let identity_dir = data_dir.subdir("identity");
-    // Check that the directory is not a copy of another machine's. The check must precede any peer
-    // connection, because a copy would connect with that machine's identity. The check must also
-    // precede `record_stage`, because from then on the supervisor process reports any exit to the
-    // peers under this directory's identity.
+    // Check that the directory is not a copy of another machine's, before anything uses its
+    // identity. Peer connections use that identity. So does the supervisor process: after
+    // `record_stage`, it reports any exit of this process to the peers under that identity.
     let other_nodes = check_not_copied(&options, &data_dir, &identity_dir).await?;
     flight::record_stage(Stage::HoldsDataDir);
 
@@ -432,9 +431,9 @@ fn require_peer_listener(
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     };
-    // Report a failed bind as transient, so that systemd restarts the service. The machine may get
-    // the configured address some time after booting. A non-transient error would exit with the
-    // status for a bad configuration, after which systemd does not restart the service.
+    // Report a failed bind as transient, because the machine may get the configured address some
+    // time after booting. systemd restarts the service after a transient error. A non-transient
+    // error exits with the status for a bad configuration, which prevents the restart.
     Err(NodeOpenError::NoPeerListener {
         why: reason,
         is_transient: options.peer_listen_address.is_some(),

@@ -4,8 +4,8 @@
 //! diverged, which must never happen.
 //!
 //! Two digests are comparable only if they come from the same release and the same log index. This
-//! module does not compare user data, because nodes own different partitions. Anti-entropy repair
-//! does that.
+//! module does not compare user data, because nodes own different partitions. User data is compared
+//! by anti-entropy repair.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

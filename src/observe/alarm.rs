@@ -337,9 +337,9 @@ impl Alarm {
         }
     }
 
-    /// Like [`Self::key`], but replaces the node with a placeholder if several nodes can raise this
-    /// alarm for one common cause. The alarms of those nodes then share a key, so only one
-    /// notification (an SNMP trap) is sent.
+    /// Like [`Self::key`], but with a placeholder for the node if one common cause can raise this
+    /// alarm on several nodes. The alarms of those nodes then share a key, so they are reported
+    /// only once, for example in one SNMP trap.
     pub fn deduplication_key(&self) -> AlarmKey {
         let is_mergeable =
             self.code.has_common_cause() && self.node.is_some() && self.parent_code.is_none();

@@ -94,9 +94,9 @@ impl Summary {
         sort::by_key(&mut spans, |span| span.from_ms);
         let up_spans = || spans.iter().filter(|span| span.cause.is_none());
 
-        // End the summary at the latest time that every running machine has checked. A later moment
-        // might wrongly count as down, because a machine that has not checked it yet may still
-        // observe the cluster as up.
+        // End the summary at the earliest of the running machines' last checks. A later moment
+        // might wrongly count as down: a machine whose next check is still to come may yet record
+        // that moment as up.
         let latest_ms = spans
             .iter()
             .map(|span| span.to_ms)

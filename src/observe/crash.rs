@@ -131,10 +131,9 @@ impl CrashId {
 
     /// The key that sorts reports, oldest first.
     ///
-    /// A report dated more than a day in the future comes from a wrong clock, and sorts before all
-    /// others. Reports are deleted in this order, so without that rule a future-dated report would
-    /// outlive correctly dated ones. The one-day margin tolerates a peer whose clock is set to the
-    /// wrong time zone.
+    /// A report dated more than a day in the future comes from a wrong clock, and counts as the
+    /// oldest. Otherwise it would outlive correctly dated reports, because the oldest are deleted
+    /// first. The one-day margin tolerates a peer whose clock is set to the wrong time zone.
     pub fn sort_key(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
@@ -395,8 +394,8 @@ impl Report {
     #[must_use]
     pub fn finalize(self) -> Self {
         // The fingerprint must not depend on the app's version, so replace the version in the
-        // reason with a constant. It is not enough that `fingerprint` replaces numbers with `#`:
-        // the versions `2.0` and `2.0.0-beta` would still differ, as `#.#` and `#.#.#-beta`.
+        // reason with a constant. `fingerprint` itself only replaces numbers with `#`, which would
+        // leave `2.0` and `2.0.0-beta` different: `#.#` and `#.#.#-beta`.
         let normalized_reason = match &self.app_version {
             Some(version) => self
                 .reason

@@ -27,10 +27,10 @@ const RETAINED_EVENTS_MAX: usize = 1000;
 /// A burst of repairs has ended once this many consecutive calls of [`RepairAccumulator::observe`]
 /// see no new repair. A repair reconciles a key whose replicas differed.
 const REPAIR_IDLE_CHECKS: u8 = 3;
-/// Each node reports its repairs at most once in this interval, as one timeline entry. That is at
-/// most thirty entries per node and hour, so even constant repairs do not flood the timeline. The
-/// interval must not be much longer, because the timeline links an entry to the event that caused
-/// it only if they are at most `TIMELINE_CAUSE_WINDOW_MS` apart.
+/// Each node reports its repairs at most once in this interval, so that even constant repairs do
+/// not flood the timeline. A much longer interval would delay a report too far beyond the event
+/// that caused the repairs. The timeline links the two only if they are at most
+/// `TIMELINE_CAUSE_WINDOW_MS` apart.
 const REPAIR_REPORT_INTERVAL_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
@@ -670,9 +670,9 @@ pub struct EventReplay {
 }
 
 impl RecentEvents {
-    /// Appends `event`, whose sequence number must be [`Self::last_seq`] + 1. Transient events
-    /// (those never stored on disk) do not evict persistent events, because a persistent event may
-    /// not have been written to disk yet.
+    /// Appends `event`, whose sequence number must be [`Self::last_seq`] + 1. An event of a
+    /// persistent kind may still be waiting for its write to disk, so only other persistent events
+    /// can evict it.
     pub fn push(&mut self, event: NumberedEvent) {
         self.last_seq = event.seq;
         self.events.push_back(event);

@@ -1,7 +1,7 @@
-//! Defines the metrics (`Figure`) that help to explain a node's last minutes before a failure. A
-//! sample of all metrics is written as a [`LogRecord`] with the target [`LOG_TARGET`], so it is
-//! stored and copied to other nodes like any log line. A sample omits values that are zero or
-//! unknown.
+//! Defines the metrics (`Figure`) that show what a node was doing in the minutes before it failed.
+//! A sample of all metrics is written as a [`LogRecord`] with the target [`LOG_TARGET`], so it is
+//! stored and copied to other nodes like any log line. The record omits values that are unknown or
+//! close to zero.
 
 use std::collections::BTreeMap;
 

@@ -252,10 +252,10 @@ impl Series {
         !self.token.is_empty() && !self.is_sent_by_app() && !is_successful_batch
     }
 
-    /// Returns the stage of the counted work in the chain that a client request triggers. For
-    /// example, a request (stage 0) calls an app function (1). The function enqueues a job (2), and
-    /// a worker runs the job (3). Gauges are stage 0, and all other work is stage 4. When several
-    /// rates fall together, the series with the lowest stage is taken as the cause.
+    /// Returns how far downstream of a client request the counted work is. For example, a request
+    /// (stage 0) calls an app function (1). The function enqueues a job (2), and a worker runs the
+    /// job (3). Gauges are stage 0, and all other work is stage 4. When several rates fall
+    /// together, the series with the lowest stage is taken as the cause.
     fn processing_stage(&self) -> u8 {
         match self.activity.as_str() {
             JOB_TAKES | JOB_REPORTS | JOB_ATTEMPTS | "starts of jobs" | "job runs" => 3,
@@ -268,8 +268,8 @@ impl Series {
     }
 
     /// Whether the result is abnormal for a healthy cluster. Returns false for results that can be
-    /// routine, such as a failed precondition, a missing key, or a 4xx response from the app. Those
-    /// can be reported as trends, but are not faults on their own.
+    /// routine, such as a failed precondition, a missing key, or a 4xx response from the app. A
+    /// change in the rate of such a result can still be reported as a trend.
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
             // A visitor (a caller who is not signed in) can be anybody, so a visitor's bad requests

@@ -1,7 +1,7 @@
 //! Counts refused requests, grouped by error code, access token and bucket, and decides which
-//! groups keep failing. That decision ignores a group's share of the traffic: ten broken devices
-//! among a million still need attention. The [`recent`] module tracks which share of all requests
-//! is refused.
+//! groups keep failing. That decision ignores a group's share of the traffic, because ten broken
+//! devices among a million still need attention. The [`recent`] module tracks the share of all
+//! requests that are refused.
 
 use core::net::IpAddr;
 use std::borrow::Cow;
@@ -24,8 +24,8 @@ const PAUSE_MS_MAX: u64 = 5 * 60_000;
 /// The minimum quiet time that ends a streak. A streak with many refusals ends once it has been
 /// quiet for three times its longest pause, but never sooner than this.
 const QUIET_MS_MIN: u64 = 15_000;
-/// The thresholds for a long streak, as `(refusal count, duration in milliseconds)`. They are high
-/// enough that only a program reaches both, and not a person who mistypes.
+/// The thresholds for a long streak, as `(refusal count, duration in milliseconds)`. A streak must
+/// reach both. A retrying program does that, but a person who mistypes does not.
 const LONG_STREAK: (u64, u64) = (20, 30_000);
 /// Like [`LONG_STREAK`], for requests with a token that the cluster has issued. A single device
 /// that retries every 30 seconds reaches these thresholds.

@@ -187,9 +187,9 @@ impl TimelineEntry {
             || resource::contains_all(&self.facts.resources, &other.facts.resources))
     }
 
-    /// The node to compare when merging reports, which is normally `self.node`. For an alarm that
-    /// many nodes raise for one common cause, returns `None`, so that the alarms of all those nodes
-    /// are merged.
+    /// The node to compare when merging reports, which is normally `self.node`. Returns `None` for
+    /// an alarm that one common cause can raise on many nodes, so that the alarms of all those
+    /// nodes are merged.
     fn merge_key_node(&self) -> Option<NodeId> {
         if self.code().is_some_and(Code::has_common_cause) {
             None
@@ -301,8 +301,8 @@ fn is_duplicate(timeline: &[LinkedEntry], index: usize, entry: &TimelineEntry) -
         entry.change_number > 0 || distance_ms(existing_entry) <= MERGE_WINDOW_MS;
 
     // A node reports a presumed crash only at its next start, possibly long after its peers have
-    // reported the crash. Such a late report is still a duplicate, unless the node had another
-    // start between the two reports. In that case, the existing entry describes an earlier crash.
+    // reported the crash. Such a late report is still a duplicate. But if the node also started at
+    // some time between the two reports, it has crashed twice, and they describe different crashes.
     let is_restart = |linked_entry: &LinkedEntry| {
         let is_start = matches!(
             linked_entry.entry.kind(),
@@ -331,9 +331,9 @@ struct CauseRule {
     /// The cause may also be reported after its effect. For example, a node reports its crash only
     /// after it has restarted. The search for such a cause ends shortly after the node is up again.
     may_lag_until_up: bool,
-    /// The cause may also be reported up to `MERGE_WINDOW_MS` after its effect. In addition, an
-    /// earlier cause counts only if it follows the node's latest `MemberSuspect` or `MemberDown`
-    /// entry. So a start before an outage does not explain the node's return.
+    /// The cause may also be reported up to `MERGE_WINDOW_MS` after its effect. This flag also
+    /// stops the backward search at the node's latest `MemberSuspect` or `MemberDown` entry,
+    /// because a start before an outage does not explain why the node is up again.
     may_lag_briefly: bool,
     /// If set, the cause must be reported after the effect, with at most this delay.
     report_delay_max_ms: Option<u64>,
@@ -455,8 +455,7 @@ fn cause_has_ended(timeline: &[LinkedEntry], cause_index: usize, effect_index: u
             is_cleared || has_restarted
         }),
         // When node A restarts, it reports `MemberUp` for each peer B, even if B started long ago.
-        // B's start is not the cause of that report. So B's start stops counting as a cause once B
-        // has been reported up.
+        // B's start explains only the first `MemberUp` for B, and not such a later report.
         Some(Kind::NodeStarted) if is_member_up => {
             possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
         }

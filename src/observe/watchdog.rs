@@ -10,7 +10,7 @@ use ringfort_base::limits::RUNTIME_HANG_TIMEOUT;
 use ringfort_base::time::millis;
 
 /// The longest normal interval between two checks. A longer gap means that the supervisor itself
-/// was paused, and resets the measured hang duration.
+/// was paused, so the hang duration (`hung_ms`) is reset.
 const CHECK_GAP_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default)]

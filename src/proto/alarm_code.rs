@@ -336,8 +336,8 @@ impl Code {
                 "removed",
                 "was removed from the cluster and cannot come back",
             ),
-            // This code and several below have a clear delay of 2 s. It gives a node that has come
-            // back time to respond once or twice before the alarm clears.
+            // This code and several below have a clear delay of 2 s. The delay lets a returning
+            // node respond once or twice before its alarm clears.
             Self::Twin => critical(
                 1,
                 "twin",
@@ -485,8 +485,8 @@ impl Code {
                     .caused_by(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
             }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
-            // No raise delay, so that a clock jump is reported at once. The other trigger of this
-            // alarm, skew between nodes, is already delayed by the code that detects it.
+            // No raise delay, so that a clock jump is reported at once. Skew between nodes also
+            // raises this alarm, but the skew detection has its own delay.
             Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
                 .with_delays_ms(0, 15_000),
             // The raise delay ignores a broken connection that is restored within a second or two.
@@ -671,9 +671,9 @@ impl Code {
         }
     }
 
-    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. The code
-    /// alone does not tell which token, bucket or job is affected: only the alarm's description of
-    /// its cause does.
+    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. For such
+    /// an alarm, the code does not tell which token, bucket or job is affected. Only the text of
+    /// the alarm's cause does.
     pub fn is_about_usage(self) -> bool {
         matches!(
             self,
@@ -696,8 +696,7 @@ impl Code {
         )
     }
 
-    /// Whether one external cause usually explains this alarm when several machines raise it
-    /// together.
+    /// Whether several machines that raise this alarm together usually share one external cause.
     pub fn has_common_cause(self) -> bool {
         (self.is_about_usage() && !matches!(self, Self::SnmpFailing | Self::AuthorityStuck))
             || matches!(

@@ -75,10 +75,10 @@ pub struct AppStateV3 {
     /// Whether a restore from a backup has suspended the app. No code of the app runs until an
     /// admin starts it.
     pub is_suspended: bool,
-    /// The buckets that some versions of the app may write to, but others may not. The app's
-    /// objects (stored class instances) write with the JavaScript calls `me.put` and `me.enqueue`,
-    /// and those writes are delivered later. A write to a bucket in this set is delivered even if
-    /// the version that is active by then does not declare the bucket.
+    /// The buckets that only some versions of the app may write to. An app object (a stored class
+    /// instance) requests writes with `me.put` and `me.enqueue`, and they are performed later. By
+    /// then, another version may be active. A pending write to a bucket in this set is performed
+    /// even if that version does not declare the bucket.
     pub writable_buckets: BTreeSet<String>,
 }
 
@@ -107,9 +107,9 @@ impl Server {
     }
 }
 
-/// Returns `EXPORT`, the name of a function that the app exports, if `target` has the form
-/// `app:EXPORT`. Returns `None` for other targets, such as URLs. A target is the `call` option of a
-/// task or the `to` option of a sink.
+/// Returns the function name in a target of the form `app:EXPORT`, which refers to a function that
+/// the app exports. Returns `None` for other targets, such as URLs. A target is the `call` option
+/// of a task or the `to` option of a sink.
 pub fn export_name_of(target: &str) -> Option<&str> {
     target
         .strip_prefix("app:")
@@ -196,9 +196,8 @@ pub enum AppCommand {
         package: PackageId,
         buckets: DeclaredBuckets,
     },
-    /// Creates the internal [`archive`] bucket for the given object bucket. The app's objects move
-    /// their older idempotency keys to the archive bucket. Requires cluster data format level 4 or
-    /// higher.
+    /// Creates the internal [`archive`] bucket for a bucket of app objects. The archive bucket
+    /// stores the objects' older idempotency keys. Requires cluster data format level 4 or higher.
     StartArchives(BucketId),
 }
 
@@ -210,8 +209,8 @@ pub enum AppRequest {
     /// Requests the node's status. The node first waits briefly until its `App::revision` reaches
     /// `revision`.
     Status { revision: u64 },
-    /// Requests the app's log lines. The map holds a sequence number for each node id. Only lines
-    /// after that number are returned.
+    /// Requests the app's log lines. The map holds a cursor (a sequence number) for each node id. A
+    /// node returns only the lines after its cursor.
     Log(BTreeMap<u64, u64>),
     /// Requests the call and failure counts of the app version that is active at `revision`.
     CallCounts { revision: u64 },

@@ -38,9 +38,9 @@ pub struct SourcesDigest([u8; 16]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ComputationId(pub u64);
 
-/// Identifies the latest explicit invalidation of a result. The result's tombstone cannot serve
-/// this purpose: a later result overwrites the tombstone, or garbage collection removes it within
-/// seconds.
+/// Identifies the latest explicit invalidation of a result. It comes from the invalidation marker,
+/// because the deleted result's tombstone does not last. A later result overwrites the tombstone,
+/// or garbage collection removes it within seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastInvalidation(u64);
 
@@ -83,8 +83,8 @@ impl SourcesDigest {
     }
 
     /// Returns the id for computing the result at `result_key` from these sources. An invalidation
-    /// changes the id, so later callers take a new lease. They must not wait for a computation that
-    /// began before the invalidation, because its result will be refused.
+    /// changes the id, so later callers take a new lease instead of waiting for an earlier
+    /// computation. Waiting would be useless, because that computation's result will be refused.
     pub fn computation_id(
         self,
         result_key: &IndexKey,

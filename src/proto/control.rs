@@ -143,9 +143,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Whether the session is valid: it has not expired, and it expires within twice the session
-    /// TTL. A later expiry means that the session was created while the clock was far ahead, so it
-    /// would last too long.
+    /// Whether the session has not expired and has at most twice `SESSION_TTL` left. More remaining
+    /// time means that the clock was far ahead when the session was created.
     pub fn is_valid_at(&self, now_ms: u64) -> bool {
         let remaining_lifetime =
             std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
@@ -344,8 +343,8 @@ pub enum Command {
     /// Controls the rolling upgrade to another release.
     Upgrade(UpdateCommand),
     Task(TaskCommand),
-    /// Raises the format level, the cluster-wide version of the data formats. Every variant below
-    /// this one requires a minimum level: see [`Command::level`].
+    /// Raises the format level, the cluster-wide version of the data formats. Some commands require
+    /// a minimum level: see [`Command::level`].
     RaiseFormatLevel(StoredLevel),
     Document(DocumentCommand),
     Source(SourceCommand),
@@ -356,9 +355,9 @@ pub enum Command {
     },
     Sink(SinkCommand),
     Site(SiteCommand),
-    /// Invalidates a register's fencing tokens and ends its holders' sessions, after a restore or a
-    /// data loss. A register is a bucket of locks: it assigns each id to at most one holder (a
-    /// client program) at a time. New fencing tokens start far above `floor`.
+    /// Invalidates the fencing tokens of a register (a bucket of locks), and ends the sessions that
+    /// hold its locks. Used after a restore or a data loss. New fencing tokens start far above
+    /// `floor`.
     RaiseFencingTokens {
         register: String,
         floor: u64,
@@ -393,8 +392,8 @@ pub enum Command {
         new: Box<restore::UnfinishedRestore>,
     },
     /// Applies `command` on behalf of the author `by`, and adds an audit entry if the command
-    /// changes anything. `record` is the entry's machine-readable part. The command may remove the
-    /// last admin only if it arrived through the local control socket.
+    /// changes anything. `record` is the entry's machine-readable part. Only an author on the local
+    /// control socket may remove or demote the last admin.
     Audited {
         by: Attribution,
         audit_text: String,
@@ -463,8 +462,9 @@ impl Applied {
     }
 }
 
-/// In an audit text, precedes a token's areas (the buckets and key prefixes that it is restricted
-/// to) if they are in backticks. New audit texts put the areas in curly quotes, and do not match.
+/// In older audit texts, this marker precedes a token's areas (the buckets and key prefixes that it
+/// is restricted to). Newer texts lack the marker, because they put the areas in curly quotes
+/// instead of backticks.
 pub const TOKEN_AREAS_MARKER: &str = ", only in `";
 
 impl State {
@@ -614,10 +614,10 @@ impl State {
                 self.sections.operations.apply_audit_entry(&entry);
             }
 
-            // Below format level 4, the pending admin operations are not stored. A restarted node
-            // derives them from the audit entries that have not been evicted. To reach the same
-            // result, a running node derives them again after every eviction. An eviction shows as
-            // a change of the log's anchor (the start of its hash chain).
+            // Below format level 4, `sections.operations` (admin operations in progress) is not
+            // stored. A restarted node derives it from the entries that remain in the audit logs.
+            // To stay equal to such a node, a running node derives it again whenever entries are
+            // evicted. An eviction changes the log's anchor (the start of its hash chain).
             if self.level() < FormatLevel::FOUR
                 && anchors_before != (self.audit.anchor(), self.access_audit.anchor())
             {

@@ -278,9 +278,10 @@ impl Document {
         .then_some(current)
     }
 
-    /// Checks that `base_version`, the version that the author has seen, is the version in force or
-    /// the newest staged version. It may be omitted only if no version is staged. A staged version
-    /// will override any change that starts before it, and the author might be unaware of that.
+    /// Checks that the author has seen the version in force or the newest staged version.
+    /// `base_version` is the number that the author saw, and is required while a version is staged.
+    /// The author must know of a staged version, because it will override any change that starts
+    /// earlier.
     fn check_base_version(
         &self,
         name: &str,
@@ -434,9 +435,9 @@ impl Documents {
         let was_staged = draft
             .from_ms
             .is_some_and(|requested_ms| requested_ms > now_ms);
-        // Advance the seal to now or, for a version that is not staged, to the version's start.
-        // Nodes never treat the current time as earlier than the seal. So such a version is in
-        // force at once, even on a node whose clock is behind.
+        // Advance the seal: to now if the version is staged, and otherwise to the version's start.
+        // A node uses the seal as the current time if its own clock is earlier. So an unstaged
+        // version is in force at once, even on a node whose clock is behind.
         self.sealed_until_ms = if was_staged { now_ms } else { from_ms };
 
         let Draft {

@@ -11,9 +11,8 @@ use crate::kv::index::{Definition, Type};
 
 /// The name of the field that holds the due time. Its index has the same name.
 pub const FIELD: &str = "due";
-/// How long only a row's primary (its first live replica) may handle the row once it is due. After
-/// this time the other replicas handle it too, because the primary may be unresponsive or may have
-/// missed the write.
+/// For this long after a row is due, only its primary (its first live replica) handles it. Then the
+/// other replicas handle it too, because the primary may be unresponsive or may lack the row.
 const TAKE_OVER_AFTER_MS: u64 = 5_000;
 /// Consecutive searches overlap by this much, because a row may reach the index only after a search
 /// has passed its due time.

@@ -30,8 +30,8 @@ mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
 /// The chunk size, which is part of the stored format. It is small because each slow download holds
-/// one chunk in memory. A small size also limits wasted reads: a scan of a neighbouring bucket in
-/// the storage engine runs past that bucket's end, and reads one chunk.
+/// one chunk in memory. A small size also limits wasted reads. A scan in the storage engine reads
+/// one entry past the end of its bucket, and that entry can be a chunk.
 pub const CHUNK_BYTES: usize = 64 * 1024;
 /// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;

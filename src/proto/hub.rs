@@ -110,8 +110,8 @@ pub struct HubState {
     /// The requests for bundles, oldest first. At most one is open.
     pub requests: Vec<RequestRecord>,
     pub offers: Vec<Offer>,
-    /// The most recently offered versions, each with the time of its first offer. This list
-    /// prevents a second announcement if an offer reappears.
+    /// The most recently offered versions, each with the time of its first offer. A version in this
+    /// list is not announced to the admin again if its offer reappears.
     pub first_offer_times: Vec<(VersionId, u64)>,
     /// The versions that have failed or were rolled back on this site. This includes versions that
     /// did not come from the hub.
@@ -348,9 +348,9 @@ impl HubState {
     }
 }
 
-/// Whether two times are less than 24 hours apart, in either direction. A clock that was far ahead
-/// may have dated an entry in the future. Checking both directions keeps such an entry from
-/// counting towards the daily limits until its date has passed.
+/// Whether two times are less than 24 hours apart, in either direction. A wrong clock may have
+/// dated an entry far in the future. If only the past direction were checked, that entry would
+/// count towards the daily limits until its date had passed.
 fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
     at_ms.abs_diff(now_ms) < DAY_MS
 }

@@ -39,8 +39,8 @@ use ringfort_base::codec;
 use ringfort_base::codec::{Blob, DecodeError};
 use ringfort_base::id::{BucketId, NodeId, OpId, PartitionId};
 
-/// The format version of requests and responses. Version 2 added the hybrid logical clock (HLC)
-/// timestamp, which orders the diagnostic log lines of different nodes.
+/// The format version of all messages. Version 2 added `log_stamp`, a hybrid logical clock (HLC)
+/// timestamp that orders the diagnostic log lines of different nodes.
 const FORMAT_VERSION: u8 = 2;
 /// These tags are included in the checksum, so that one kind of message never decodes as another.
 const REQUEST_TAG: &[u8] = b"question";
@@ -115,8 +115,9 @@ pub enum Request {
     Merge {
         key: WireKey,
         object: EncodedObject,
-        /// Numbers the versions that the sender has sent for one operation. The response repeats
-        /// the number, so that the sender can ignore responses about an earlier version.
+        /// The sender may send several versions of the object for one operation, and numbers them
+        /// with `round`. The response repeats the number, so that the sender can ignore responses
+        /// about an earlier version.
         round: u32,
     },
     Retired1(Retired),
@@ -149,10 +150,10 @@ pub enum Request {
     ReplicaSummary {
         key: WireKey,
     },
-    /// Requests the rows (keys with their objects) of many partitions, in key order. For this
-    /// request, [`RequestFrame::epoch`] holds the version of the sender's whole layout (the
-    /// assignment of partitions to owners). A partition whose epoch exceeds that version has
-    /// changed owners without the sender's knowledge.
+    /// Requests the rows (keys with their objects) of many partitions, in key order. One epoch
+    /// cannot describe them all, so [`RequestFrame::epoch`] holds the version of the sender's
+    /// layout (the assignment of all partitions to owners). If a partition's epoch exceeds that
+    /// version, the sender's list of its owners is outdated.
     Rows(Box<rows::RowsRequest>),
     /// Requests the Merkle roots of these partitions. A root covers only the buckets that both
     /// nodes replicate. The number beside each partition is its epoch in the sender's view.
@@ -243,14 +244,14 @@ pub enum Request {
         partition: PartitionId,
         range: Box<RangeChecksum>,
     },
-    /// Like [`Self::CallObject`], but the call's idempotency key is bound to the caller and to the
-    /// call's argument. The [`OnceScope`] holds a hash of each. The receiver must run release 0.6.0
-    /// or later (data format level 4).
+    /// Like [`Self::CallObject`], but the idempotency key is valid only for one caller and one
+    /// argument. The [`OnceScope`] holds their hashes. The receiver must run release 0.6.0 or later
+    /// (data format level 4).
     ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
-/// A key range with its checksum. `sum` adds up the Merkle tree hashes of the keys in the range.
-/// Only keys within `scope`, the part of the Merkle tree that is being compared, are included.
+/// A key range with its checksum. `scope` selects the part of the Merkle tree that is being
+/// compared. `sum` adds up the hashes of the keys that are in both the range and the scope.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeChecksum {
     pub scope: SearchScope,
@@ -281,8 +282,8 @@ pub struct RequestFrame {
     pub epoch: u64,
     /// The Raft log index of the sender's view.
     pub view_index: u64,
-    /// The sender's monotonic clock. The receiver uses it to convert the expiry times in the
-    /// enclosed objects' deduplication records to its own clock.
+    /// The sender's monotonic clock. The deduplication records of objects in the request expire by
+    /// this clock, so the receiver needs it to convert their expiry times.
     pub monotonic_ms: u64,
     /// How long the sender waits for the response.
     pub time_left_ms: u64,

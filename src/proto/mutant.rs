@@ -14,8 +14,8 @@
 ///   owners *promise* a ballot, and an accept round.
 /// - A strong key's *outbox* holds its versions until they are in the change log.
 /// - A *site* is a cluster. Two linked sites replicate buckets to each other.
-/// - An *object* is a stateful object of the user's deployed app. Its state is stored under one
-///   key, its *row*.
+/// - An *object* is an instance of a stateful class in the user's deployed app. Its state is stored
+///   under one key, its *row*.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// A write is acked with one owner too few.
@@ -124,7 +124,7 @@ pub enum Mutant {
     VersionFromTheBallot,
     /// The merge of two map records (CRDTs) keeps an item that one of them has removed.
     MergeRevivesAnItem,
-    /// If a counter is removed and concurrently incremented, its whole removed total comes back.
+    /// If a counter is deleted and concurrently incremented, the deleted count comes back.
     ForgetARemovedTotal,
     /// A write to a map record is forwarded to a second owner although the first may have applied
     /// it.

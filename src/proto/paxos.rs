@@ -7,8 +7,8 @@
 //! 2. In the accept round, the proposer applies its [`operation`]s to that state. It asks the
 //!    owners to accept the result, even if nothing changed.
 //! 3. Both rounds need a majority of the owners. During rebalancing a key has several lists of
-//!    owners, and each list needs a majority. The prepare round also needs a quorum of the owners
-//!    that have finished copying the data.
+//!    owners, and each list needs a majority. The prepare round must find the latest state, so it
+//!    also needs a quorum of the owners that have finished copying the data.
 //! 4. Every message carries two counters: the epoch, which rises when the owners change, and the
 //!    purge floor, which rises when tombstones are purged. An owner refuses a message if either
 //!    counter is outdated. It responds only with durable state.

@@ -3,10 +3,10 @@
 //!
 //! 1. A device renews its id periodically. The node that receives a renewal records it in its
 //!    in-memory [`table`].
-//! 2. Each id is a key in an internal bucket that retains concurrent values (siblings). The key has
-//!    one sibling for each node at which the device renews the id. Such a sibling is called a row,
-//!    and holds a [`PresenceClaim`]. [`plan_write`] decides each write. One read returns all rows
-//!    of an id, so a device that moves between nodes never appears offline.
+//! 2. Each id is a key in an internal bucket that retains concurrent values (siblings). Each node
+//!    that receives renewals of the id writes one sibling, called a *row* ([`PresenceClaim`]).
+//!    [`plan_write`] decides each write. One read returns the rows of all nodes, so a device that
+//!    moves between nodes never appears offline.
 //! 3. Every node watches the internal bucket and keeps a [`roster`] of the online ids. The roster
 //!    provides counts and events, and finds the rows of unreachable nodes.
 
@@ -30,7 +30,8 @@ pub const TTL_MS_DEFAULT: u64 = 90_000;
 /// The most ids in one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
 /// The most ids that one device may renew, per bucket and node. Devices that share an access token
-/// count as one device, but are limited only once the bucket has [`IDS_FOR_SHARED_TOKENS_MAX`] ids.
+/// share this limit. For them, it applies only once the bucket has [`IDS_FOR_SHARED_TOKENS_MAX`]
+/// ids.
 pub const IDS_PER_DEVICE_MAX: u32 = 1000;
 pub const IDS_FOR_SHARED_TOKENS_MAX: usize = IDS_MAX / 8 * 7;
 /// The most buckets with presence enabled. Each uses one watch (change subscription) on every node.
@@ -39,8 +40,8 @@ pub const BUCKETS_MAX: usize = 16;
 /// bucket) cannot enable it for more.
 pub const BUCKETS_FOR_UNSCOPED_TOKENS_MAX: usize = BUCKETS_MAX / 8 * 7;
 
-/// The longest interval between a live node's responses to the other nodes' polls. A node that has
-/// become unreachable may have accepted renewals for this long after its last response.
+/// The longest interval between a live node's responses to the other nodes' polls. So a node that
+/// stops responding may have kept accepting renewals for this long after its last response.
 const RESPONSE_INTERVAL_MS: u64 = 1000;
 const ROWS_BUCKET_PREFIX: &str = "~presence-";
 const FORMAT_VERSION: u8 = 1;

@@ -7,8 +7,8 @@
 //! 2. Each operation, or [`step`], is a pure function of the row and the cluster's time. It runs
 //!    inside a Paxos proposal, so steps never conflict.
 //! 3. Each replica keeps a [`window`]: a list of the next rows with a job that is ready to run. The
-//!    replica offers these rows to workers. An offer is only a hint, because the step checks the
-//!    row again.
+//!    replica offers these rows to workers. An offer may be outdated, so the step that leases the
+//!    job checks the row again.
 //! 4. When a job expires or has no attempts left, its row becomes due for background maintenance
 //!    ([`crate::due`]). The maintenance marks the job as *dead*.
 //! 5. A row with too many dead jobs is also due for maintenance, which moves the oldest of them to

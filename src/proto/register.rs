@@ -1,10 +1,10 @@
-//! A register is a set of locks, each identified by an id. One client program at a time may hold a
-//! lock, and only that holder may save state under it.
+//! The lock service. A *register* is a bucket of locks, each identified by an id. One client
+//! program at a time may hold a lock, and only that holder may save state under it.
 //!
-//! A lock is a strong (linearizable) key whose value is a [`RegisterRow`], and every change is a
-//! compare-and-set. Each new holder gets a higher fencing token, or *fence*. Only the holder of the
-//! latest token can save, whatever the clocks show. Clocks and heartbeats only decide when another
-//! program may take over the lock (see `tasks::lives`).
+//! A lock is a linearizable key, and every change to it is a compare-and-set. The key's value is
+//! the lock's *row* ([`RegisterRow`]). Each new holder gets a higher fencing token (`fence`). Only
+//! the holder of the latest token can save, whatever the clocks show. Clocks and heartbeats only
+//! decide when another program may take over the lock (see `tasks::lives`).
 //!
 //! Rows are never removed, so their fencing tokens only rise. However, a restore or data loss may
 //! roll rows back. The register's *floor* is then raised: tokens at or below the floor are invalid,

@@ -86,8 +86,8 @@ impl Addresses {
             .or_else(|| self.replace_wildcard_hosts(&[first_listener_url]).pop())
     }
 
-    /// Replaces wildcard hosts with hosts that a client can connect to. The addresses in
-    /// `cluster_names` sort last.
+    /// Replaces wildcard hosts with hosts that a client can connect to. URLs whose host is one of
+    /// the `floating_ips` sort last.
     fn replace_wildcard_hosts(&self, listener_urls: &[String]) -> Vec<String> {
         let settings = self.configuration.current();
         let floating_ips = self.floating_ips();

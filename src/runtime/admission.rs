@@ -23,9 +23,9 @@ use ringfort_base::limits::{
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
 
-/// The limit on concurrent event streams. It is enough for each operator to run a few programs that
-/// follow events. Live streams, which update the console's pages, have a separate pool, so that
-/// neither kind of stream starves the other.
+/// The limit on concurrent event streams, which operators' programs open to follow events. It
+/// allows a few per operator. Live streams, which update the console's pages, have a separate pool,
+/// so that neither kind of stream starves the other.
 pub const EVENT_STREAMS_MAX: usize = 64;
 /// The limit on concurrent log searches. Each reads the disk and briefly uses a CPU core.
 const LOG_SEARCHES_MAX: usize = 4;
@@ -44,10 +44,9 @@ const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The limit on concurrent key listings. Each scans all partitions and occupies a thread. Further
 /// listings wait.
 const KEY_LISTINGS_MAX: usize = 32;
-/// The limit on concurrent row requests. With a row request, another node fetches this node's keys
-/// for a key listing. These requests have their own pool. If they shared the pool of key listings,
-/// two nodes with full pools would deadlock: the listings of each would wait for rows from the
-/// other.
+/// The limit on concurrent row requests, with which other nodes fetch this node's keys for their
+/// key listings. If row requests shared the pool of key listings, two nodes with full pools would
+/// deadlock: the listings of each would wait for rows from the other.
 const PEER_ROW_REQUESTS_MAX: usize = 32;
 /// The limit on concurrent exports, imports and integrity checks. Long jobs must leave threads for
 /// short work.

@@ -14,8 +14,8 @@ use ringfort_base::time;
 pub enum Priority {
     /// Repairs a replica or frees disk space.
     Urgent,
-    /// Checks data that should be intact. Routine work yields to urgent work: it waits while urgent
-    /// work is more than `BURST / 2` ahead of the urgent budget.
+    /// Checks data that should be intact. Routine work also waits while urgent work has overspent
+    /// its own budget by more than `BURST / 2`.
     Routine,
 }
 
@@ -23,7 +23,7 @@ pub enum Priority {
 /// work.
 const URGENT_TIME_DIVISOR: u32 = 3;
 const ROUTINE_TIME_DIVISOR: u32 = 50;
-/// A priority may run this far ahead of its budget, so that small jobs never wait.
+/// A priority may overspend its budget by this much, so that small jobs never wait.
 const BURST: Duration = Duration::from_secs(5);
 /// The maximum charge for one step. A longer step indicates a stalled disk or a suspended machine.
 const CHARGE_MAX: Duration = Duration::from_secs(1);

@@ -131,7 +131,7 @@ impl Caller {
             .is_some_and(|base_state| base_state.has_caller_made_changes.load(Ordering::Relaxed))
     }
 
-    /// The token or session; `None` for the local owner and for anonymous callers.
+    /// The caller's token, device or session. `None` for the local owner and for anonymous callers.
     pub fn credential(&self) -> Option<Credential> {
         if let Some(token_id) = self.token_id {
             return Some(Credential::Token(token_id));
@@ -208,8 +208,8 @@ impl Caller {
     }
 
     /// Returns the namespace for this caller's idempotency keys, so that keys of different callers
-    /// never collide. If the caller is the deployed app, the namespace also identifies the client
-    /// that called the app.
+    /// never collide. For a device, the namespace includes the device's id. For the deployed app,
+    /// it identifies the client that called the app.
     pub fn idempotency_scope(&self) -> Vec<u8> {
         let client_suffix = match (&self.device, &self.share) {
             (Some(device), _) => format!("/{}", device.id),

@@ -96,9 +96,9 @@ pub struct Authority {
     pub fingerprint: String,
     /// The same hash as bytes.
     pub sha256: [u8; 32],
-    /// A second trusted certificate, set only while the authority is being replaced. Before the
-    /// cluster switches, it belongs to the new authority. After the switch, it belongs to the old
-    /// one.
+    /// A second trusted certificate, set only while the authority is being replaced. It is the new
+    /// authority's certificate until the cluster switches to that authority, and the old
+    /// authority's afterwards.
     pub secondary_pem: Option<String>,
 }
 

@@ -84,7 +84,7 @@ pub struct Cluster {
     /// peers.
     pub durability: DurabilityFile,
     has_all_acknowledged_data: AtomicBool,
-    /// See [`Self::has_seen_majority()`].
+    /// Whether a majority of the data-owning nodes has been seen up since this node started.
     has_seen_majority: AtomicBool,
     local_report: Mutex<LocalReport>,
     /// A bit set of this node's current [`fitness::Impairment`]s.
@@ -101,8 +101,8 @@ pub struct Cluster {
     /// The nodes that did not respond to a request, each with the end of its
     /// [`UNRESPONSIVE_PERIOD`].
     unresponsive_until: Mutex<BTreeMap<NodeId, Instant>>,
-    /// Set once this node's copy of the control state has caught up after a start. See
-    /// [`Self::is_serving`].
+    /// Set once this node's copy of the control state (the Raft-replicated metadata) has caught up
+    /// after a start. See [`Self::is_serving`].
     has_caught_up: AtomicBool,
 }
 
@@ -227,9 +227,9 @@ impl Cluster {
     /// Encodes a request about a partition. `time_left_ms` is the time left until the request's
     /// deadline.
     ///
-    /// `purge_floor` is the partition's purge floor (a number that rises with each tombstone purge)
-    /// from when the request's objects were read. A receiver with a higher floor refuses the
-    /// objects, because they could resurrect a deleted value (see `proto::cluster::purge`).
+    /// Each tombstone purge raises a partition's *purge floor*. Pass the floor that applied when
+    /// the request's objects were read. A receiver with a higher floor refuses the objects, because
+    /// they could resurrect a deleted value (see `proto::cluster::purge`).
     pub fn encode_request(
         &self,
         view: &View,
@@ -364,8 +364,8 @@ impl Cluster {
     }
 
     /// Whether anything arrived from a node recently, on any connection. Traffic is a better sign
-    /// of life than gossip. For example, a node that can send but not receive produces little
-    /// gossip, but still sends pings on its connections.
+    /// of life than gossip. For example, a node that can send but not receive answers no gossip,
+    /// but its pings still arrive.
     pub fn has_recent_traffic(&self, from: NodeId) -> bool {
         let idle_time = self
             .transport
@@ -408,8 +408,8 @@ impl Cluster {
         Arc::clone(&self.peer_status.borrow())
     }
 
-    /// Whether a peer runs a release that is too old to apply the control state's log. Such a peer
-    /// checks requests against outdated tokens and buckets.
+    /// Whether a peer's release is too old to apply the Raft log. Such a peer misses changes to the
+    /// metadata, so it checks requests against outdated tokens and buckets.
     pub fn runs_unsupported_release(&self, node: NodeId) -> bool {
         self.peer_status.borrow().get(&node).is_some_and(|peer| {
             peer.reason == ringfort_proto::cluster::member::view::StatusReason::Unsupported

@@ -102,9 +102,8 @@ impl Control {
         new_view
     }
 
-    /// Returns a view that contains this bucket. An unknown bucket may just have been created on
-    /// another node. So this method tries to catch up with the leader before it reports the bucket
-    /// as missing.
+    /// Returns a view that contains this bucket. If the bucket is unknown, first tries to catch up
+    /// with the leader, because another node may just have created the bucket.
     pub async fn view_with_bucket(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
         let view = self.view();
         if view.bucket_of_any_kind(bucket).is_ok() {
@@ -174,8 +173,9 @@ impl Control {
         check: impl Fn(&State) -> Result<(), NodeError>,
         change: impl Fn(Caller) -> F,
     ) -> Result<T, NodeError> {
-        // Each edit keeps checking for a leader while it waits for the lock. So if no leader can be
-        // elected, all waiting edits fail together, instead of timing out one after another.
+        // While an edit waits for the lock, it keeps checking that there is a leader. Without a
+        // leader, the queued edits then fail together. Otherwise each would get the lock in turn,
+        // and wait for its own timeout.
         let mut lock_future = pin!(self.edit_lock.lock());
         let _guard = loop {
             self.catch_up_after_election().await?;
@@ -259,7 +259,7 @@ impl Control {
     }
 
     /// Raises the cluster's format level to `level`, if it is lower. The format level is the
-    /// version of the cluster's stored and transmitted formats. Raising fails with a 409 if a
+    /// version of the cluster's stored and transmitted formats. Raising fails with HTTP 409 if a
     /// machine is down or runs an older release, or if an upgrade can still be rolled back.
     ///
     /// Call this before a feature stores or sends anything that the previous release cannot read.
@@ -295,8 +295,9 @@ impl Control {
         .map(drop)
     }
 
-    /// Fails if any member is not up. A node that is down may not know that the last upgrade has
-    /// become final. It could then still roll back to a release that cannot read the new format.
+    /// Fails if any member is not up. A node that is down may not know that the last upgrade is
+    /// final. It could then roll back to a release that cannot read the data of a higher format
+    /// level.
     fn check_all_members_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());

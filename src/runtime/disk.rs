@@ -102,8 +102,8 @@ impl DataDisk {
         self.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// The size of the backups in the default backup directory. They are deleted when writes need
-    /// their space.
+    /// The size of the backups in the default backup directory. This space is reclaimable, because
+    /// those backups are deleted when writes need it.
     pub fn reclaimable_bytes(&self) -> u64 {
         self.reclaimable_bytes.load(Ordering::Relaxed)
     }

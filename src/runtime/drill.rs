@@ -28,8 +28,8 @@ const DRILL_FILE_BYTES_MAX: u64 = 1024;
 /// The environment variable that names the drill file.
 pub const DRILL_FILE_VAR: &str = "RINGFORT_TEST_CUT_FILE";
 
-/// The keyword `storm=` floods the log, and reads the clock once per this many lines to pace
-/// itself. Even the highest rate that tests use then needs only 100 readings a second.
+/// `log_storm` paces itself by reading the clock once per this many log lines. Even the highest
+/// rate that tests use then needs only 100 readings a second.
 const STORM_BATCH_LINES: u32 = 1000;
 
 /// Starts to poll the drill file, if the environment names one. A missing file injects nothing. The

@@ -177,8 +177,8 @@ pub enum NodeError {
         "machine `{0}` is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
     )]
     StillUp(String),
-    /// The request to remove or replace a node is refused, because the node may come back soon. A
-    /// removed node can never rejoin, and a replaced node would lose its data when it comes back.
+    /// The node may come back soon, so it is not removed or replaced. Neither can be undone: a
+    /// removed node can never rejoin, and a replaced node loses its data when it comes back.
     #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why, *attempt))]
     MayReturn {
         name: String,
@@ -450,8 +450,8 @@ impl From<StoreError> for NodeError {
             StoreError::Corrupt { detail } => Self::Corrupt { detail },
             StoreError::Busy => Self::Busy,
             StoreError::TooLarge { len } => Self::TooLarge { len },
-            // The data to store was read before this partition's last purge of tombstones, so it
-            // may be stale. `Busy` asks for a retry, which reads the data again.
+            // Tombstones were purged after this data was read, so storing it could resurrect a
+            // deleted value. `Busy` asks for a retry, which reads the data again.
             StoreError::BelowPurgeFloor => Self::Busy,
             StoreError::NoSpace => Self::NoSpace,
             StoreError::FilesMissing => Self::FilesGone,

@@ -169,8 +169,8 @@ impl HubClient {
         );
         let head @ Parts { status, .. } = &head.map_err(|error| self.request_error(error))?;
 
-        // Only the API port serves this path. It responds with 200, or with 403 if it refuses this
-        // site.
+        // The API port responds with 200, or with 403 if it refuses this site. Any other status
+        // suggests the wrong port.
         if is_block_page(head) || ![StatusCode::OK, StatusCode::FORBIDDEN].contains(status) {
             return Err(HubError::ServesNoFiles {
                 address: self.address(),
@@ -208,8 +208,8 @@ impl HubClient {
             .run(&mut partial_download.file)
         };
 
-        // A hub of release 0.5.0 refuses `app/offered-file`. Fall back to the bucket of offered
-        // files, which such a hub lets every site read.
+        // A hub of release 0.5.0 refuses `app/offered-file`. But it lets every site read its
+        // `offers` bucket, so fall back to that.
         let result = match download_from("app/offered-file?key=") {
             Err(DownloadError::Refused(head)) if head.status == StatusCode::FORBIDDEN => {
                 download_from("v1/files/offers/")

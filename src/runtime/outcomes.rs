@@ -140,9 +140,9 @@ impl OutcomeCounters {
         totals.add(count, outcome.duration);
     }
 
-    /// Counts an outcome only if its series already exists, and returns whether it was counted.
-    /// This saves validating the labels, because those of an existing series are known to be valid.
-    /// If the result is false, validate the labels and call `add`.
+    /// Counts an outcome only if its series already exists, and returns whether it was counted. The
+    /// labels need no validation, because an existing series has valid labels. If the result is
+    /// false, validate the labels and call `add`.
     pub fn add_if_series_exists(&self, outcome: &Outcome<'_>) -> bool {
         let hash = outcome.hash(self.seed);
         let mut totals_by_hash = self.totals_by_hash.lock();

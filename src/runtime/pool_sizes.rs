@@ -21,8 +21,9 @@ pub(crate) fn long_poll_limit(connections_max: usize) -> usize {
     connections_max - connections_max.div_ceil(20)
 }
 
-/// The maximum number of concurrent file downloads. Each takes about as much memory as eight idle
-/// connections.
+/// The maximum number of concurrent file downloads. A download takes about as much memory as eight
+/// idle connections, so the limit is an eighth of `connections_max`. A small connection limit gets
+/// a larger fraction.
 pub(crate) fn downloads_max(connections_max: usize) -> usize {
     (connections_max / 8).max((connections_max / 2).clamp(1, 1024))
 }

@@ -85,8 +85,7 @@ pub struct Settings {
     pub token_bytes_per_hour: u64,
     /// The schedule of backups to a local directory, whether configured or default.
     pub local_backups: Option<Schedule>,
-    /// The interval of automatic backups. Unlike `local_backups`, it is available even if this
-    /// machine creates no backups.
+    /// The interval of automatic backups. It is set even if `local_backups` is `None`.
     pub backup_interval: Duration,
     /// The size limit of the default backup directory.
     pub backup_space_limit: DiskShare,
@@ -114,10 +113,9 @@ pub struct Settings {
     pub certificate: Option<CertificateView>,
     /// Why the last configuration was rejected.
     pub rejection_reason: Option<String>,
-    /// The settings that will apply once an admin promotes a *restored copy* to normal operation.
-    /// `None` on any other cluster. A restored copy is a cluster that was restored from another
-    /// cluster's backup. Until its promotion, it must not contact the servers that the original
-    /// cluster uses.
+    /// Set only on a *restored copy*: a cluster that was restored from another cluster's backup. A
+    /// copy must not contact the original cluster's external servers until an admin promotes it to
+    /// normal operation. This field holds the settings that will apply then.
     pub after_promotion: Option<Arc<Settings>>,
 }
 

@@ -6,8 +6,8 @@
 //! - A token with only `device:` scopes gets most of each pool, because a million devices may use
 //!   that one token.
 //! - A signed-in user of the app's web pages gets about as much as a device.
-//! - So does a visitor (an anonymous caller of those pages). All visitors together get a quarter of
-//!   each pool.
+//! - A visitor (an anonymous caller of those pages) also gets a small share. All visitors together
+//!   get a quarter of each pool.
 //! - Other programs and console users are not limited, because an admin has given them wider
 //!   rights.
 //!
@@ -40,9 +40,9 @@ use ringfort_proto::access::fleet::{RateLimiter, WriteQuotaLimiter};
 const MIB: usize = 1024 * 1024;
 /// Bytes that a write takes on disk in addition to its key and value.
 pub const WRITE_OVERHEAD_BYTES: usize = 256;
-/// The maximum number of heavy writers (see `HEAVY_WRITER_DIVISOR`) whose shares are kept while
-/// idle. Other idle shares are dropped, and the node then forgets how much of their write quota was
-/// used.
+/// The maximum number of idle shares that are kept. A share is normally dropped once it is idle,
+/// which resets its write quota. Only the shares of heavy writers (see `HEAVY_WRITER_DIVISOR`) are
+/// kept.
 const HEAVY_WRITERS_MAX: usize = 16_384;
 /// A caller is a heavy writer once it has used 1/N of its write quota, where N is this divisor.
 const HEAVY_WRITER_DIVISOR: u64 = 64;
@@ -129,9 +129,8 @@ impl ShareLimits {
             large_bodies: LARGE_BODY_BYTES_IN_FLIGHT_MAX / 4,
             // This is enough for the largest batch response.
             responses: RESPONSE_BYTES_IN_FLIGHT_MAX / 4,
-            // This is twice the number of parallel connections that a typical download manager
-            // opens. The margin is for broken connections, which count against the limit until the
-            // node detects them.
+            // A typical download manager opens 16 parallel connections. The limit is twice that,
+            // because a broken connection still counts until the node detects the break.
             downloads: 32,
             uploads: 8,
             app_calls: 16,
@@ -460,8 +459,8 @@ impl Share {
         self.limiters.lock().bytes_per_hour = bytes_per_hour;
     }
 
-    /// Counts each operation of a batch as one request against the rate limit. The batch's own
-    /// request was already admitted, so its charge is refunded first. Fails like
+    /// Counts each operation of a batch as one request against the rate limit. The batch was
+    /// already counted as one request on admission, so that charge is refunded first. Fails like
     /// [`Self::admit_request`].
     pub fn admit_operations(&self, operation_count: usize) -> Result<(), u64> {
         let mut limiters = self.limiters.lock();
@@ -479,8 +478,8 @@ impl Share {
     }
 
     /// Fails if a file of `bytes` bytes exceeds the remaining write quota. If the file will fit
-    /// later, the error holds the time to wait. The check charges nothing. It prevents an upload
-    /// that would use up the quota and then fail.
+    /// later, the error holds the time to wait. The check charges nothing. Without it, an oversized
+    /// upload would use up the quota and then fail anyway.
     pub fn check_fits_quota(&self, bytes: u64) -> Result<(), NodeError> {
         let bytes_per_hour = self.limiters.lock().bytes_per_hour;
         let quota_limiter = self.limiters.lock().write_quota;

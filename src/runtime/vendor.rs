@@ -260,9 +260,9 @@ impl VendorServer {
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
     /// appended. Blocks.
     pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), VendorError> {
-        // A URL with a query counts as presigned. If its path ends with a slash, it denotes a
-        // directory, so the name is appended. Any other presigned URL must stay unchanged, because
-        // S3 and Azure include the path in the signature.
+        // A URL with a query counts as presigned. It must stay unchanged, because S3 and Azure
+        // include the path in the signature. The exception is a path that ends with a slash: such a
+        // URL is for a whole directory, so the name is appended.
         let (path, query) = self
             .url
             .split_at(self.url.find('?').unwrap_or(self.url.len()));

@@ -61,8 +61,8 @@ pub fn spawn<T: Send + 'static>(
 }
 
 /// Spawns a task and waits for its result. The task completes even if the returned future is
-/// dropped, as happens when the requesting client disconnects. For example, the client's proxy may
-/// close the connection while the task downloads a large file.
+/// dropped. That happens when the requesting client disconnects, for example because its proxy
+/// times out while the task downloads a large file.
 pub async fn run_to_completion<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = Result<T, NodeError>> + Send + 'static,

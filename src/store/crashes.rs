@@ -76,9 +76,9 @@ impl CrashReportDir {
         data_dir::write_atomically(&path, &bytes)
     }
 
-    /// Removes old crash reports of the app that the user has deployed, so that they take at most
-    /// half of `CRASHES_PER_NODE_MAX`. Otherwise they could displace reports of Ringfort's own
-    /// crashes.
+    /// Removes the oldest reports of crashes in the user's app, so that such reports take at most
+    /// half of `CRASHES_PER_NODE_MAX`. Without this limit, they could displace the reports of
+    /// Ringfort's own crashes.
     fn limit_app_reports(&self, node: NodeId) -> io::Result<()> {
         let is_app_report = |id: &CrashId| {
             id.node() == node

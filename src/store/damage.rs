@@ -42,8 +42,8 @@ impl DamageTracker {
         self.repair_count.fetch_add(1, Ordering::Release);
     }
 
-    /// The number of repairs. A repair makes keys readable again, but sends no notification. A
-    /// caller that has skipped damaged keys must therefore scan again when this count rises.
+    /// The number of repairs. A caller that has skipped damaged keys must scan again when this
+    /// count rises. A repair makes those keys readable, and this count is the only sign of that.
     pub fn repair_count(&self) -> u64 {
         self.repair_count.load(Ordering::Acquire)
     }

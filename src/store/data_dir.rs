@@ -33,8 +33,8 @@ pub struct DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        // An empty lock file marks a clean stop. If the truncation fails, `is_torn_copy` may
-        // wrongly report that a later copy of this directory was made while the node was running.
+        // Empty the lock file to mark a clean stop. If that fails, `is_torn_copy` may mistake a
+        // later copy of this directory for a copy of a running node.
         let _best_effort = self.lock.set_len(0);
     }
 }

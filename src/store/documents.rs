@@ -1,7 +1,7 @@
-//! A *document* is configuration whose versions each take effect at a scheduled time. The file
-//! `documents` in the data directory stores the effective time of the newest version that this node
-//! has served. The file prevents an isolated node from serving an older version after its clock is
-//! set back.
+//! A *document* is a piece of versioned configuration. Each version takes effect at a scheduled
+//! time. The file `documents` in the data directory stores that time for the newest version that
+//! this node has served. Without the file, an isolated node could go back to an older version after
+//! its clock is set back.
 
 use std::path::Path;
 use std::{fs, io};

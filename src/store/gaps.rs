@@ -99,9 +99,9 @@ impl Gap {
     }
 
     /// Converts the gap's key range to the bounds `[after, until]` of a key listing. `after` is
-    /// exclusive and `until` is inclusive. If the range starts at a valid key, that key becomes
-    /// `after`, so the listing omits it. A bound is `None` if it cannot be expressed as a valid
-    /// key.
+    /// exclusive and `until` is inclusive. The conversion is not always exact: if the range starts
+    /// at a valid key, that key becomes `after`, and the listing omits it. A bound is `None` if it
+    /// cannot be expressed as a valid key.
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
         let Range { start, end } = &self.key_range;
@@ -313,8 +313,8 @@ impl Gaps {
         self.update(|gaps| gaps.retain(|gap| gap.extent != GapExtent::Unverified))
     }
 
-    /// Removes the given gaps. Each gap is paired with a list of buckets that are exempt: the parts
-    /// of the gap in those buckets remain as gaps.
+    /// Removes the given gaps, except for their parts in certain buckets. Each gap is paired with
+    /// the buckets in which it stays open.
     pub(crate) fn close(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
         self.update(|gaps| {
             for (gap, open_buckets) in gaps_to_close {
@@ -366,7 +366,8 @@ fn write(path: &Path, gaps: &[Gap]) -> io::Result<()> {
 }
 
 fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {
-    // If a gap may hide newer values, omit the ranges, so that older releases refuse the file.
+    // If any gap has the flag `may_be_outdated`, omit the ranges, so that older releases refuse the
+    // file.
     let ranges = if gaps.iter().any(|gap| gap.may_be_outdated) {
         None
     } else {

@@ -8,7 +8,7 @@
 //! ```
 //! There is no checksum, because an index key is partly self-checking: it begins with a partition
 //! number that is derived from the rest of the key. A damaged key usually fails this check, and is
-//! skipped. Undetected damage costs only one needless read.
+//! skipped. Undetected damage only yields a hint for a wrong key, which costs one needless read.
 
 use std::io::Write;
 use std::path::PathBuf;

@@ -1,12 +1,16 @@
 //! The node's identity: cluster id, node id and the cluster's certificate authority, all set at the
 //! first start.
 //!
-//! The files in `identity/` have mode 0600: `node.json` (the ids), `ca.pem` and `ca.key` (the
-//! authority), `node.pem` and `node.key` (the certificate for other nodes, see [`peer`]),
-//! `server.pem` (the certificate for clients, see [`server`]) and `operators` (emergency logins for
-//! when the node cannot start, see [`operators`]). The module `replacement` adds files while the
-//! authority is being replaced, and the module `removed` adds one when the node is removed from the
-//! cluster.
+//! The files in `identity/` all have mode 0600:
+//!
+//! - `node.json`: the ids.
+//! - `ca.pem`, `ca.key`: the certificate authority.
+//! - `node.pem`, `node.key`: the certificate that this node presents to other nodes ([`peer`]).
+//! - `server.pem`: the certificate that it presents to clients ([`server`]).
+//! - `operators`: emergency logins for when the node cannot start ([`operators`]).
+//!
+//! The module `replacement` adds files while the authority is being replaced. The module `removed`
+//! adds a file when the node is removed from the cluster.
 //!
 //! `node.json` also records whether the first start has finished (`Identity::is_initialized`,
 //! stored as `born`). Until then, startup creates any missing journal (write-ahead log). Afterwards
@@ -291,8 +295,8 @@ pub fn format_level(dir: &Path) -> FormatLevel {
 }
 
 /// Raises the data directory's format level. Call this before storing data of that level, so that
-/// an older release does not mistake the data for damage. If the running release does not support
-/// the level, still records it, and then fails with [`IdentityError::NeedsNewerRelease`].
+/// an older release does not mistake the data for damage. A level that the running release does not
+/// support is recorded too, but the call then fails with [`IdentityError::NeedsNewerRelease`].
 pub fn record_format_level(dir: &Path, format: &StoredLevel) -> Result<(), IdentityError> {
     let _guard = WRITE_LOCK.lock();
     if let Some(identity) = read(dir)?
@@ -366,8 +370,8 @@ fn create_certificates(identity: &Identity) -> Result<[(&'static str, String); 4
 }
 
 /// Returns the parameters of the authority's certificate. They keep rcgen's fixed default validity
-/// period, so the certificate does not depend on the local clock and in practice never expires.
-/// Clients trust the certificate until they remove it.
+/// period, so the certificate does not depend on the local clock and in practice never expires. A
+/// client trusts the certificate until it is deleted from that client.
 ///
 /// The parameters for a given `name` must never change. `parse_issuer` calls this function to
 /// rebuild an existing authority, so after a change, new certificates would not match that

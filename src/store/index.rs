@@ -1,7 +1,7 @@
 //! The storage index is a sorted map from keys to objects. An object holds a key's encoded values
 //! and a checksum. Each change is first made durable in the journal (the write-ahead log), so
-//! writers need not wait for the index to reach the disk. Only a checkpoint, which discards old
-//! journal records, must wait for that.
+//! writers need not wait for the index to be flushed to disk. Only a checkpoint waits for a flush,
+//! because it discards old journal records.
 //!
 //! The module [`fjall`] implements the index as an LSM tree. [`chunks`] stores the chunks of
 //! uploaded files outside that tree. [`memory`] replaces both in tests.

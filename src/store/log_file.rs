@@ -40,8 +40,9 @@ pub struct LineProperties {
     pub timestamp: u64,
     /// The severity, where 0 is the most severe. The index treats levels above 7 as 7.
     pub level: u8,
-    /// Bits that the caller derives from the line, such as a Bloom filter of its fields. A search
-    /// skips a block that lacks any of the requested bits.
+    /// Bits that the caller derives from the line, such as a Bloom filter of its fields. A block's
+    /// mask is the union of its lines' bits. A search reads a block only if that mask has all the
+    /// requested bits.
     pub search_bits: u128,
 }
 

@@ -1,7 +1,7 @@
-//! The file `journal/marks` stores this node's replication progress (its "marks"). It holds the
-//! adopted layout (the assignment of partitions to owners), the partitions whose data this node has
-//! merged from other owners, and the progress of tombstone purging. The small file is replaced
-//! atomically and durably.
+//! The small file `journal/marks` stores this node's replication progress (`Marks`). It records
+//! which layout (assignment of partitions to owners) the node has adopted. It also records which
+//! partitions the node has merged from their other owners, and how far tombstones have been purged.
+//! The file is replaced atomically and durably.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -28,9 +28,9 @@ const CHECKSUM_TAG: &[u8] = b"marks";
 pub struct Marks {
     /// The version of the adopted layout. This node refuses requests that carry an older version.
     pub adopted_layout_version: u64,
-    /// The partitions whose data this node has merged from other owners. Each maps to a layout
-    /// version that identifies those owners: the version that introduced the set of owners that the
-    /// partition had at the time of the merge.
+    /// The partitions whose data this node has merged from other owners. The value identifies the
+    /// partition's set of owners at the time of the merge: it is the layout version that introduced
+    /// that set.
     pub merged_partitions: BTreeMap<PartitionId, u64>,
     /// Identifies the node's latest run, and rises with every start. It is the wall-clock time in
     /// milliseconds, or the previous value plus one if that is higher.
@@ -39,9 +39,9 @@ pub struct Marks {
     /// recorded these hints here. Anti-entropy repairs those partitions.
     pub legacy_hints: BTreeMap<NodeId, BTreeSet<PartitionId>>,
     /// The purge floor of each partition: a number that rises with each purge of tombstones. A node
-    /// that sends data to a peer attaches its floor from when it read the data. A peer with a
-    /// higher floor refuses the data: the values may have been deleted and their tombstones purged
-    /// since, so merging could resurrect them. See `proto::cluster::purge`.
+    /// sends data together with the floor that it had when it read the data. A receiver with a
+    /// higher floor refuses the data. The values may have been deleted since, and with their
+    /// tombstones purged, a merge would resurrect them. See `proto::cluster::purge`.
     pub purge_floors: BTreeMap<PartitionId, u64>,
     /// The highest timestamp among the purged tombstones of each partition.
     pub highest_purged_timestamps: BTreeMap<PartitionId, Stamp>,

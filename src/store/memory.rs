@@ -1,19 +1,19 @@
-//! The file `journal/memory` stores the state of the durability check
-//! (`proto::cluster::durability`), which detects journals that have lost acked writes. Nodes report
-//! to each other how far their journals are durable, and a starting node compares its journals with
+//! Stores what a node must remember for the durability check (`proto::cluster::durability`), in the
+//! file `journal/memory`. The check detects journals that have lost acked writes. Nodes report to
+//! each other how far their journals are durable, and a starting node compares its journals with
 //! what its peers recorded.
 //!
 //! The file holds each local journal's id. Until the check has passed, it also holds each journal's
-//! position at startup. It records any loss that still needs a *refill*: copying the lost data back
-//! from peers. Finally, it holds the positions that peers reported for their own journals. Those
-//! change with every write, so they are saved lazily. The file is replaced atomically and durably.
+//! position at startup. It records any loss that still needs a resync from peers (`refill` in the
+//! code). Finally, it holds the positions that peers reported for their own journals. Those change
+//! with every write, so they are saved lazily. The file is replaced atomically and durably.
 //!
 //! If the file is missing or damaged, the journals get new ids. Peers still have the old ids, so
 //! the next check detects the mismatch.
 //!
-//! The empty file `journal/loss-accepted` lets the current refill finish even if the replicas that
-//! it copies from are incomplete. This flag is a separate file so that older releases can still
-//! read `journal/memory`.
+//! The empty file `journal/loss-accepted` lets the current resync finish even if its source
+//! replicas are incomplete. This flag is a separate file so that older releases can still read
+//! `journal/memory`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,12 +35,12 @@ const CHECKSUM_TAG: &[u8] = b"memory";
 /// The durability state of one local journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalState {
-    /// A random id. It is replaced once lost data has been refilled.
+    /// A random id. It is replaced once lost data has been resynced from peers.
     pub journal_id: u64,
-    /// The number of the last durable commit group (batch of records) at startup, which the
-    /// durability check compares with the peers' records. It is kept across restarts until the
-    /// check passes. A newer number could hide a loss, because groups written after the loss make
-    /// the journal long again.
+    /// The number of the last durable commit group (batch of records) at startup. The durability
+    /// check compares it with the number that the peers recorded. It is kept across restarts until
+    /// the check passes. If each start used the current number, writes made after a loss could
+    /// raise it past the peers' number, and hide the loss.
     pub unconfirmed_group: Option<u64>,
 }
 
@@ -49,9 +49,9 @@ pub struct JournalState {
 pub struct Loss {
     /// A description for operators.
     pub description: String,
-    /// Whether the refill has begun. The node keeps a list of the partitions whose data it has
-    /// merged from other replicas (see [`crate::marks`]). A refill starts by clearing that list, so
-    /// any partition that is listed afterwards has been refilled.
+    /// Whether the resync from peers has begun. The node keeps a list of the partitions whose data
+    /// it has merged from other replicas (see [`crate::marks`]). A resync starts by clearing that
+    /// list, so any partition that is listed afterwards has been resynced.
     pub has_refill_begun: bool,
 }
 
@@ -61,7 +61,7 @@ pub struct DurabilityState {
     pub data_journal: JournalState,
     /// The journal that holds the Raft log.
     pub raft_journal: JournalState,
-    /// A loss that still needs a refill.
+    /// A loss that still needs a resync from peers.
     pub loss: Option<Loss>,
     /// Whether the node has lost Raft votes or Raft log entries. The Raft group holds the cluster's
     /// configuration.
@@ -130,8 +130,8 @@ impl DurabilityFile {
         ))
     }
 
-    /// Lets the current refill finish even if the replicas that it copies from are incomplete. The
-    /// flag is cleared when the refill is done. Blocks on disk I/O.
+    /// Lets the current resync finish even if its source replicas are incomplete. The flag is
+    /// cleared when the resync is done. Blocks on disk I/O.
     pub fn accept_loss(&self) -> io::Result<()> {
         data_dir::write_atomically(&self.path.with_file_name(LOSS_ACCEPTED_FILE), &[])?;
         self.is_loss_accepted.store(true, Ordering::Relaxed);

@@ -9,8 +9,8 @@
 //! the new one and queues it.
 //!
 //! Each write has a unique id, its *dot*. A dot consists of a counter and an *actor*, which is this
-//! node's writer id. The actor includes a random *incarnation*, so a node can switch to a new
-//! actor.
+//! node's writer id. The actor is the node id plus a random number, the *incarnation*. The node
+//! switches to a new actor by choosing a new incarnation.
 //!
 //! A *purge* permanently removes tombstones, and raises a per-partition counter, the *purge floor*.
 //! A peer attaches its floor to the data that it sends. This node refuses data whose floor is below
@@ -242,9 +242,9 @@ struct OverlayEntry {
     /// The version in the index that this entry will replace. It is `Unknown` if the writer did not
     /// read the key.
     ///
-    /// It is also `Unknown` if the overlay already had an earlier entry for the key, because that
-    /// entry may or may not reach the index. The journal may refuse the earlier entry, or a newer
-    /// version in the same index batch may supersede it.
+    /// It is also `Unknown` if the overlay already had an earlier entry for the key. That earlier
+    /// entry may never reach the index: the journal may refuse it, or the index thread may skip it
+    /// in favor of a newer version.
     indexed_version: PreviousVersion,
     /// This version's cost against the overlay's size limit.
     charged_bytes: usize,
@@ -284,9 +284,9 @@ struct Shared<I> {
     change_log_events: logs::ChangeLogEvents,
     field_indexes: Arc<fields::FieldIndexes>,
     /// Whether this node's actor (writer id) must stop writing, because the journal has refused a
-    /// write. Another node may already have received that write. A version supersedes all earlier
-    /// versions by the same actor. So the actor's next version of the key would supersede the
-    /// refused write without including its changes.
+    /// write. This node has dropped that write, but another node may have received it. A version
+    /// supersedes all earlier versions by the same actor. So the actor's next version of the key
+    /// would replace the refused write on that other node, without including its changes.
     is_actor_blocked: AtomicBool,
     /// Whether the store's files were removed or renamed. A restart would then lose new writes.
     are_files_missing: AtomicBool,
@@ -351,9 +351,9 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Switches to a new actor (writer id), and waits until the id is durable. After an error, the
     /// old actor remains in use.
     ///
-    /// The node must call this before it drops keys. An actor may write to a key only if the node
-    /// still has the actor's earlier versions of that key, because the new version supersedes them
-    /// all.
+    /// The node must call this before it drops keys. A new version supersedes all earlier versions
+    /// of the key by the same actor. So an actor must not write to a key once the node has dropped
+    /// the actor's earlier versions.
     pub async fn renew_actor(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
@@ -455,8 +455,9 @@ impl<D: Disk, I: Index> Store<D, I> {
                 return Ok((self.barrier_unless_durable(&partition, key)?, output));
             }
             // A blocked actor must not write, because `old_object` may lack a write that the
-            // journal refused. This check cannot miss such a refusal: it runs under the partition's
-            // lock, and the actor is blocked before refused writes leave the overlay.
+            // journal refused. This check cannot miss such a refusal: the actor is blocked before
+            // the refused write leaves the overlay, and the partition's lock has been held since
+            // `old_object` was read.
             Decision::Store(..) | Decision::LogAndStore(..)
                 if origin == Origin::Local && self.is_actor_blocked() =>
             {
@@ -631,9 +632,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.lock(partition).purge_floor.raise(floor)
     }
 
-    /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. The new floor
-    /// applies at once to keys that this node does not hold. It applies to the other keys once the
-    /// purge has removed a tombstone from this partition on this node.
+    /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. For keys that
+    /// this node does not hold, remote data with a lower floor is refused at once. For other keys,
+    /// such data is refused only after the purge has removed a tombstone from this node's copy of
+    /// the partition.
     pub fn agree_to_purge_floor(&self, partition: PartitionId, floor: u64) -> bool {
         self.shared.lock(partition).purge_floor.agree_to(floor)
     }

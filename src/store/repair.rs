@@ -256,9 +256,9 @@ fn position_of_index(
     }
 }
 
-/// Advances the journal position that is stored in the index's tables to `next_group`. Call this
-/// before removing the saved summaries, because they may be the only record of the current
-/// position. The position in the tables lags behind if the latest journal groups changed no key.
+/// Advances the journal position that is stored in the index's tables to `next_group`. That
+/// position lags behind if the latest journal groups changed no key. The saved summaries are then
+/// the only record of the current position, so call this before removing them.
 fn advance_position(
     index_dir: &Path,
     checkpoint_group: Option<u64>,

@@ -41,9 +41,9 @@ impl WatchedDirs {
     /// The first watched directory that is missing or was replaced. A directory that cannot be
     /// checked counts as present.
     ///
-    /// A missing journal (write-ahead log) directory is not reported here, because startup recovers
-    /// from it just as from missing journal files. [`WatchedFiles`] reports the files of that
-    /// directory as lost.
+    /// A missing journal (write-ahead log) directory is not reported here: [`WatchedFiles`] reports
+    /// its files as lost instead. That is because startup treats a missing journal directory like
+    /// missing journal files.
     pub fn first_lost(&self, data_dir: &Path) -> Option<PathBuf> {
         for (name, recorded_id) in &self.0 {
             let path = data_dir.join(name);

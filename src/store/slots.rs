@@ -1,7 +1,7 @@
 //! Stores the releases that this machine was upgraded to, and chooses which release runs. Each
 //! release has a slot: the directory `slots/RELEASE/`, which holds the signed release file and the
-//! executable. `slots/state.json` records which release runs. The final fallback is the "installed
-//! program": the executable that the operator installed manually.
+//! executable. `slots/state.json` records which release runs. The final fallback is the *installed
+//! program*: the executable that the operator installed manually.
 //!
 //! A new release is on trial (probation) until the launcher (the node's first process) approves it.
 //! The number of trial starts is limited. Each start is counted on disk before it happens, so the

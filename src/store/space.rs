@@ -3,9 +3,9 @@
 use std::io;
 use std::path::Path;
 
-/// The number of free inodes below which writes are refused. The reserve is capped at a tenth of
-/// all inodes. A node needs the reserve for the hundreds of files that it creates itself: journal
-/// segments, compaction tables, log segments and crash reports.
+/// The inode reserve: writes are refused when fewer inodes are free. The reserve is capped at a
+/// tenth of all inodes. A node needs this reserve for the hundreds of files that it creates itself:
+/// journal segments, compaction tables, log segments and crash reports.
 const INODE_RESERVE: u64 = 512;
 /// The storage index (an LSM tree) stops checkpointing below this many free inodes, because a
 /// checkpoint creates several files. The threshold is lower than `INODE_RESERVE`, so checkpoints

@@ -18,9 +18,9 @@ const CHECKSUM_TAG: &[u8] = b"local tasks";
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LocalTasks {
     pub tasks: Shared<Tasks>,
-    /// The revision of the cluster's task definitions that `tasks` reflects. Definitions with an
-    /// older revision are ignored. Just after startup, the node's replica of the cluster metadata
-    /// may still hold such definitions.
+    /// The revision of the cluster's task definitions that `tasks` reflects. Just after startup,
+    /// the node's replica of the cluster metadata may still hold an older revision, which is
+    /// ignored.
     pub synced_revision: u64,
 }
 

@@ -36,8 +36,8 @@ mod columns;
 pub mod retries;
 pub mod table;
 
-/// The number of entries that an export reads ahead. It is large enough that each partition rarely
-/// needs a new seek, and small enough to use only a few MiB of memory.
+/// The number of entries that an export reads ahead, over all partitions. It is large enough that a
+/// partition's scan is seldom restarted with a new seek, yet it takes only a few MiB of memory.
 const READ_AHEAD_ENTRIES: usize = 4 * PEER_ROWS_MAX;
 
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -140,8 +140,8 @@ impl Exports {
         Ok(chunks)
     }
 
-    /// Collects the columns of all values. If files were imported into the bucket, their columns
-    /// come first, in their original order.
+    /// Collects the columns of all values. Columns that came from imported files are listed first,
+    /// in their original order.
     async fn find_columns(
         &self,
         bucket: &Bucket,

@@ -129,8 +129,8 @@ pub enum ImportProgress {
 /// An import that is ready to store rows: its file passed the first pass, and its bucket exists.
 pub struct Import {
     imports: Imports,
-    /// Set if a scheduled task runs this import. The lease ensures that no other node runs the same
-    /// task.
+    /// The lease of the scheduled task that runs this import, if any. It ensures that no other node
+    /// runs the same task.
     lease: Option<LeaseWatch>,
     caller: Caller,
     bucket: Bucket,
@@ -255,8 +255,8 @@ impl Imports {
         // access was revoked.
         self.control.recheck_access(caller)?;
         let mut scanned_file = self.scan_file(file?, options).await?;
-        // Free the hashes of the file's keys. Only a mirror needs them. A mirror is a scheduled
-        // import that also deletes the bucket's keys that are missing from its file.
+        // Free the hashes of the file's keys. Only a mirror needs them: a scheduled import that
+        // also deletes the keys that its file lacks.
         drop(scanned_file.take_file_keys());
 
         // Check again that the bucket is writable. A mirror may have started to use the bucket
@@ -530,8 +530,9 @@ struct FileScan {
 }
 
 impl FileScan {
-    /// Runs the first pass. If the file is one JSON object that is not itself a row, searches that
-    /// object for an array of rows. Returns the parse options for the second pass, and the result.
+    /// Runs the first pass. If the file is a single JSON object that is not a row itself, looks for
+    /// an array of rows inside that object. Returns the parse options for the second pass, and the
+    /// scan.
     fn scan_any_layout(
         file: &File,
         parse_options: ParseOptions,
@@ -633,8 +634,8 @@ impl FileScan {
         xxh3_64_with_seed(key, self.digest_seed)
     }
 
-    /// Refuses a file with too few valid rows. If the user chose no key column, the first column is
-    /// the key, and a repeated value in it also causes a refusal.
+    /// Refuses a file with too few valid rows. Also refuses repeated keys if the user chose no key
+    /// column. The keys then come from the first column, which may be the wrong choice.
     fn check(&self, parse_options: &ParseOptions) -> Result<(), FileRefusal> {
         if let Some(RowError {
             line,

@@ -213,9 +213,9 @@ impl Certificates {
 }
 
 /// Returns the certificate for the rescue console, which is served when the node cannot start.
-/// Prefers the customer's certificate, and falls back to the last certificate from the cluster's
-/// CA. That fallback may have expired: a browser warning is better than no access to a failing
-/// node.
+/// Prefers the customer's certificate, and falls back to the last certificate that the node issued
+/// to itself. The fallback is returned even if it has expired: a browser warning is better than no
+/// access to a failing node.
 pub fn for_stopped_node(
     data_dir: &Path,
     files: Option<&CertificateFiles>,

@@ -16,15 +16,15 @@ use std::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long this node must be without contact with the Raft group before it believes a peer's claim
-/// that this node was removed. The claim alone must not cause the deletion of the CA key, because
-/// the claim may be false. For example, if disaster recovery is run on a node by mistake, that node
-/// tells all healthy nodes that they were removed.
+/// A peer may claim that this node was removed. This node believes the claim only after this long
+/// without contact with the Raft group. A false claim must not cause the deletion of the CA key.
+/// For example, a node on which disaster recovery was run by mistake tells all healthy nodes that
+/// they were removed.
 const RAFT_CONTACT_LOST_MIN: Duration = Duration::from_secs(10);
 
-/// Contact with the Raft leader refutes a peer's claim that this node was removed. But contact can
-/// continue briefly after a real removal. So only contact at least this long after the claim
-/// refutes the claim.
+/// Contact with the Raft leader refutes a removal claim only if it occurs at least this long after
+/// the claim. Earlier contact proves nothing, because contact can continue briefly after a real
+/// removal.
 const REFUTATION_DELAY_MIN: Duration = Duration::from_secs(5);
 
 /// Why this node is no longer a member, if that was recorded before this process started.

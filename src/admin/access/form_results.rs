@@ -1,6 +1,7 @@
-//! Holds the result page of a web console form until the browser has followed the redirect to that
-//! page. The page may show a secret, such as a new token. A load balancer may send the redirected
-//! request to another node, which then fetches the page from this node.
+//! After a form is submitted in the web console, the browser is redirected to a result page. This
+//! module holds that page until the browser requests it. The page may show a secret, such as a new
+//! token. A load balancer may send the request to another node, which then fetches the page from
+//! this node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

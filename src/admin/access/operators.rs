@@ -1,7 +1,7 @@
 //! Copies the operators' credentials to the file `identity/operators`, at startup and after each
-//! change. An operator is a user who has a password and the right to view the node's status. The
-//! file is needed if the node cannot start. The node then serves only a rescue console, which
-//! checks sign-ins against the file.
+//! change. An operator is a user who has a password and the right to view the node's status. A node
+//! that cannot start serves only a rescue console, and that console checks sign-ins against this
+//! file.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -142,7 +142,8 @@ impl Access {
     }
 
     /// Changes the password of a signed-in user. A wrong `current_password` counts as a failed
-    /// sign-in. Ends all the user's sessions and sign-in links, and starts a new session.
+    /// sign-in. On success, revokes all the user's sessions and sign-in links, and starts a new
+    /// session.
     pub async fn change_own_password(
         &self,
         caller: &Caller,

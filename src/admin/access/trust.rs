@@ -233,10 +233,10 @@ impl TrustService {
 
     /// Performs this node's part of the current replacement step.
     ///
-    /// `verified_step` holds the new CA's SHA-256 and the last step that this process has checked
-    /// against the files in `identity/`. It is not persisted, so each restart checks the files
-    /// again. That is needed because the files may have been restored from a snapshot while the
-    /// node was down.
+    /// `verified_step` identifies the last step whose result this process has verified in
+    /// `identity/`, by the new CA's SHA-256 and the step. It is not persisted, so the files are
+    /// verified again after each restart. They may have been restored from an older snapshot while
+    /// the node was down.
     async fn perform_current_step(
         &self,
         verified_step: &mut Option<([u8; 32], TrustStep)>,
@@ -330,9 +330,9 @@ impl TrustService {
     }
 
     /// Responds to a member with the new CA's certificate and private key. A node that was removed
-    /// before the replacement started is always refused, even if the local control state is stale.
-    /// The state either lacks the replacement, and then every request is refused, or it contains
-    /// the replacement and therefore also every earlier removal.
+    /// before the replacement started is refused even if this node's control state is stale. If the
+    /// state lacks the replacement, every request is refused. If the state has the replacement, it
+    /// also has every earlier removal, because Raft entries apply in order.
     pub async fn handle_new_authority_request(
         &self,
         requester: NodeId,

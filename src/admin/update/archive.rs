@@ -3,8 +3,8 @@
 //! signed with zipsign.
 //!
 //! The signature also covers the original file name, so one release cannot be passed off as
-//! another. The verification reconstructs that name from the archive's top-level directory, so the
-//! uploaded file may have any name.
+//! another. The uploaded file may still be renamed, because the original name is reconstructed from
+//! the archive's top-level directory.
 
 use std::fs::{File, Permissions};
 use std::io::{Read, Seek};

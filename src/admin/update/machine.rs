@@ -71,8 +71,8 @@ const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum length of the error message from a failed preflight check.
 const REASON_BYTES_MAX: usize = 500;
 
-/// Returns a lower bound on the time since an upgrade started. The age must not be overestimated,
-/// for example after a clock jump, because that would irreversibly close the rollback window early.
+/// Returns a lower bound on the time since an upgrade started. An overestimate, for example after a
+/// clock jump, would close the rollback window early, and that cannot be undone.
 ///
 /// If `started_at_ms` is implausible (too early, or in the future), returns this process's
 /// `uptime`. The upgrade is at least that old, because it restarted the process.
@@ -179,7 +179,8 @@ impl UpgradeService {
 
         let has_previous_release = previous_release.is_some();
         // Record the rollback target in the slots' state file. Skip this during probation
-        // (`slots.trial`), because the launcher writes the same file when probation ends.
+        // (`slots.trial`), to avoid a race with the launcher, which writes that file when probation
+        // ends.
         if slots.previous != previous_release && slots.trial.is_none() {
             self.update_slots(|slots| slots.previous = previous_release)
                 .await?;
@@ -245,10 +246,10 @@ impl UpgradeService {
             RolloutAction::Fetch => {}
             RolloutAction::Report(MachineProgress::Ready) => {
                 self.update_slots(|slots| slots.last_failure = None).await?;
-                // A new upgrade ends the rollback window of the previous upgrade. The running
-                // release is then settled (it cannot be rolled back), and may replace the launcher
-                // with its own. Replace the launcher before the preflight check, because the new
-                // release may refuse an older launcher.
+                // Once a new upgrade starts, the running release is settled (can no longer be
+                // rolled back). A settled release's launcher may take over from an older launcher.
+                // Request that takeover before the preflight check, because the incoming release
+                // may refuse the older launcher.
                 let launcher_version = if state.upgrade.has_settled(release::own()) {
                     self.program.take_over_launcher().await?
                 } else {
@@ -371,9 +372,9 @@ impl UpgradeService {
             .map(|_applied| ())
     }
 
-    /// Finalizes the upgrade if the rollback window has expired. If the upgrade is already
-    /// finalized, raises the format level, which enables the new release's data formats. Does
-    /// nothing unless this node is the member with the lowest id.
+    /// Finalizes the upgrade if the rollback window has expired. For an upgrade that is already
+    /// finalized, raises the cluster's format level, which enables the new release's data formats.
+    /// Does nothing unless this node is the member with the lowest id.
     async fn finalize_if_window_expired(&self, rollout: &Rollout) -> Result<(), NodeError> {
         let is_window_over = upgrade_age(
             rollout.started_at_ms,
@@ -398,8 +399,8 @@ impl UpgradeService {
                 .await?;
         }
 
-        // The format level normally rises when a new feature is first used. Raise it now, because
-        // some of the new release's safeguards also need the new formats.
+        // The format level normally rises when a new feature is first used. Do not wait for that,
+        // because some of the new release's safeguards also need the new formats.
         let may_raise_level = rollout.stage == Stage::Finalized
             && FormatLevel::of_release(&rollout.release) == FormatLevel::NEWEST;
         if has_lowest_id
@@ -571,8 +572,8 @@ impl UpgradeService {
         let program = slots::program_path(self.disk.dir(), release);
         if release == launcher_version || !program.exists() {
             // The launcher's own release needs no check, because it has already run on this
-            // machine. That release always starts from the launcher's executable. So ignore any
-            // slot with the same version, which a refused upload may have left behind.
+            // machine. A refused upload may have left a slot with the same version. That slot never
+            // runs, because this version always starts from the launcher's executable.
             return Ok(());
         }
 

@@ -155,8 +155,8 @@ impl InstalledProgram {
     /// Requests a takeover by this release's launcher. Returns the version of the launcher that
     /// runs afterwards. Call this only after this release has settled.
     pub(super) async fn take_over_launcher(&self) -> Result<String, NodeError> {
-        // Wait until this release's probation (trial period) has ended. Even a settled release can
-        // be on probation: a machine that joins after an upgrade starts the release on probation.
+        // Wait until this release's probation (trial period) has ended. A release can be settled in
+        // the cluster and still on probation here, if this machine joined after the upgrade.
         let is_on_probation = |data_dir: &Path| {
             Ok(Slots::read(data_dir)
                 .trial
@@ -322,9 +322,8 @@ fn link_signed_file(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Runs `program version --json`, and returns the release of that executable. The installed program
-/// normally delegates commands to a newer executable in a slot, which would report its own release.
-/// That does not happen here: the program inherits the worker's environment variables, which turn
-/// the delegation off.
+/// normally delegates commands to a newer executable in a slot, and would then report the newer
+/// release. Here it inherits the worker's environment variables, which turn delegation off.
 async fn query_release(program: &Path) -> Result<String, NodeError> {
     #[derive(Deserialize)]
     struct VersionOutput {

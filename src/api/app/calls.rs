@@ -99,10 +99,10 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let body = content_coding::decode(&mut parts.headers, encoded_body.bytes, body_bytes_max)
         .map_err(|error| coding_error_to_problem(&error, body_bytes_max))?;
 
-    // Requests that have a `PageCsp` (a Content-Security-Policy) came through the web port, which
-    // serves the app's pages to browsers. For these requests, build the URL from the configured
-    // public origin. If the node is behind a proxy, the app's redirects then point to the proxy and
-    // not to the node.
+    // Only requests to the web port, which serves the app's pages to browsers, have a `PageCsp` (a
+    // Content-Security-Policy). For these requests, build the URL from the configured public
+    // origin. If the node is behind a proxy, the app's redirects then point to the proxy and not to
+    // the node.
     let page_csp = parts.extensions.remove::<PageCsp>();
     let public_origin = if page_csp.is_some() {
         node.configuration.current().web.url.clone()

@@ -1,7 +1,7 @@
 //! In the deployed JavaScript app, an object is like an actor: it has persistent state, methods and
 //! a timer. These routes call an object's method, run its timer handler, and show its state. The
-//! app's own code calls an object through `ctx.call`. The object's id is not part of the URL path,
-//! because clients and proxies would normalize dots and slashes in the id.
+//! app's own code calls an object through `ctx.call`. Requests pass the object's id in the body or
+//! query, because clients and proxies would normalize its dots and slashes in a URL path.
 //!
 //! As in other actor systems, a turn is one run of an object's method or of its timer handler
 //! (`wake`).

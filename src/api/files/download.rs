@@ -214,9 +214,9 @@ impl FileRequest {
             .files
             .download(self.file.clone(), version, byte_range);
         // Read the first chunk before sending the headers, so that a failure can still become an
-        // error response. This also helps when a later chunk is unreadable and the download breaks
-        // off. The client resumes at that chunk, which is then the first one, and so receives the
-        // error.
+        // error response. An unreadable later chunk only aborts the download. But when the client
+        // resumes, that chunk is the first of the new range, so the client then gets the error
+        // response.
         download.fill_buffer().await?;
 
         // If a later chunk fails, the connection closes before `Content-Length` bytes are sent, so

@@ -47,9 +47,9 @@ pub(super) fn to_json(
     json
 }
 
-/// The fast path. Writes the row if its key is UTF-8 and it has exactly one value. That value must
-/// be unexpired, and must be portable JSON (accepted by every common parser). For any other row,
-/// writes nothing and returns `None`.
+/// The fast path. Writes a row that has a UTF-8 key and exactly one value. The value must be
+/// unexpired, have the type `application/json`, and be portable JSON (accepted by every common
+/// parser). For any other row, writes nothing and returns `None`.
 fn try_write_json_row(
     json: &mut Vec<u8>,
     listed_key: &ListedKey,

@@ -205,11 +205,11 @@ async fn run_job_command(
     parameter::parse(&parts.uri, &[])?;
     let selection = body::read_json(&node, &parts.headers, body).await?;
 
-    // The deployed JavaScript app may send this request while it runs a job. When that job is
-    // retried, its idempotent enqueue requests normally just return the job ids that an earlier
-    // attempt saved. That would be wrong after a cancellation: cancelling a job frees its
-    // idempotency key, so the same request must enqueue a new job. Record the cancellation, so that
-    // later enqueue requests of this attempt ignore the saved ids.
+    // `JobRun` is present if the cluster's JavaScript app sends this request while running a job.
+    // If that job is a retry, its idempotent enqueue requests normally return the job ids saved by
+    // an earlier attempt, and enqueue nothing. But cancelling a job frees its idempotency key, so
+    // the next request with that key must enqueue a new job. `record_cancel` therefore makes the
+    // rest of this attempt ignore the saved ids.
     if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
         && command == JobCommand::Cancel
     {

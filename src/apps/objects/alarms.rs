@@ -32,8 +32,8 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 const COUNTED_OBJECTS_MAX: usize = 100;
 /// The number of object ids in one page of `AppAlarms::list_object_ids`.
 const ID_PAGE_SIZE: usize = 1000;
-/// The `AppBehind` alarm (the app's work is delayed) is raised if a timer is overdue by more than
-/// this.
+/// If a timer is overdue by more than this, the node raises the alarm `AppBehind`, which reports
+/// that the app's work is delayed.
 const TIMER_LAG_ALARM_MS: u64 = 60_000;
 /// The grace period before the `AppBehind` alarm is raised, so that a cluster can catch up on
 /// overdue timers after a long downtime.
@@ -75,11 +75,11 @@ impl Objects {
         }
     }
 
-    /// Fires the timers of the objects that keep failing. A wrong clock may have scheduled their
-    /// retry far in the future, where the regular scan for due timers does not find it.
+    /// Retries the objects that keep failing, by firing their timers. The regular scan for due
+    /// timers would miss an object whose retry was scheduled far in the future by a wrong clock.
     ///
-    /// A node fires an object's timer only if it is the object's first live replica, which is the
-    /// case if `remote_first_owner` returns `None`.
+    /// This node retries only the objects for which it is the first live replica. For those,
+    /// `remote_first_owner` returns `None`.
     fn retry_failing_objects(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
         let keys = ids
             .iter()

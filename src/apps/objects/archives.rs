@@ -27,8 +27,8 @@ impl Objects {
     ) -> Result<Option<(Blob, String)>, ObjectError> {
         let class_bucket_id = object.key.bucket();
 
-        // The row may refer to an archive although this node does not know the archive bucket yet.
-        // Another node may have just created that bucket, so catch up with the Raft log.
+        // If the row refers to an archive but this node does not know the archive bucket, another
+        // node may have just created that bucket. So catch up with the Raft log.
         if row.archive.is_some()
             && self
                 .control

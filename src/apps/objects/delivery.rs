@@ -28,9 +28,9 @@ use ringfort_runtime::join::join_all;
 /// The maximum number of attempts to write a put whose key is changed concurrently. After the last
 /// attempt, the put stays in the object's row for a later delivery.
 const PUT_ATTEMPTS_MAX: usize = 8;
-/// The delay between delivery attempts while a single bucket is being restored. It is fixed,
-/// because the start time of such a restore is not recorded. During a restore of the whole cluster,
-/// the delay instead grows with the time since the restore began.
+/// The delay between delivery attempts while a single bucket is being restored from a backup.
+/// Unlike the delay during a restore of the whole cluster, it cannot grow with the restore's
+/// duration, because the start time is not recorded.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The value of a put is not valid Base64.
@@ -231,8 +231,8 @@ impl Objects {
                 None => false,
                 Some(options) => match write(options).await {
                     Err(NodeError::Refused(Refusal::ConditionFailed)) => true,
-                    // Only some replicas accepted the write. In a last-write-wins bucket, another
-                    // replica may hold a newer timestamp, which would override this write. So read
+                    // Only some replicas accepted the write. In a last-write-wins bucket, the
+                    // others may hold a newer value, which would later override this write. So read
                     // the key and retry.
                     Err(NodeError::OutcomeUnknown { acked_by }) if !acked_by.is_empty() => false,
                     result => return result,
@@ -251,8 +251,8 @@ impl Objects {
                 (Some(put_commit), Some((timestamp, _))) => {
                     put_commit.is_superseded_by(timestamp, now_ms)
                 }
-                // The put or the stored value has no timestamp. For example, a deleted key in a
-                // strongly consistent bucket has none, because the read returns no tombstone. A
+                // The timestamps cannot be compared, because the put or the stored value has none.
+                // For example, a strongly consistent bucket returns no version for a deleted key. A
                 // failed write condition is then the only sign that the key has changed.
                 _ => has_condition_failed,
             };

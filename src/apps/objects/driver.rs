@@ -3,8 +3,10 @@
 //! stored in one row. A turn reads that row, runs the method, and writes the row.
 //!
 //! A turn's "puts" are the method's writes to other buckets and queues. They are first committed in
-//! the row, and delivered to their targets afterwards. A bucket's change log records its writes for
-//! consumers, and has a limited size.
+//! the row, and delivered to their targets afterwards.
+//!
+//! The row's bucket may have a change log, which records every write for consumers. A full change
+//! log can make a row write fail.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -37,10 +39,10 @@ use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
 /// bucket has a change log. The device has already been charged about this much for the request
 /// itself.
 const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
-/// The size limit of a method's output ([`ObjectChange`]). The output goes into the object's row,
-/// which must fit into one stored value. The row also needs room for the last sixteen call results,
-/// which deduplicate retries. The limit is a backstop: Ringfort's JavaScript wrapper around the
-/// method enforces lower limits.
+/// The size limit of a method's output ([`ObjectChange`]). The object's row must fit into one
+/// stored value, and holds both this output and the last sixteen call results, which deduplicate
+/// retries. The limit is only a safety net, because Ringfort's JavaScript wrapper around the method
+/// enforces lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// If the nodes' clocks disagree by more than this, a method fails when it reads the time
 /// (`me.now`).
@@ -121,10 +123,12 @@ fn prepare_enqueued_jobs(
         *key = format!("{:032x}", rng::u128().map_err(MethodError::NoRandomness)?);
     }
 
-    // If the call comes from a job and uses that job's id as its idempotency key, derive the new
-    // jobs' keys from that id. Each retry of the calling job then enqueues its jobs under the same
-    // keys. All other calls keep the random keys, because their idempotency key may later be reused
-    // for a new call. With derived keys, that new call's jobs would be dropped as duplicates.
+    // If the call's idempotency key is the id of the calling job, replace the random keys with keys
+    // derived from that id. Each retry of the calling job then enqueues its jobs under the same
+    // keys.
+    //
+    // Do not derive keys from any other idempotency key. A new call may reuse such a key later, and
+    // its jobs would be dropped as duplicates.
     if let Trigger::Call {
         method,
         once: Some(once_key),
@@ -266,10 +270,10 @@ impl Objects {
                         step = TurnStep::Read;
                         continue;
                     };
-                    // After a pause of this process, the caller may have timed out and sent later
-                    // calls. Drop this call, so that it does not commit after them. The conditional
-                    // write would not prevent that if the later calls left the row unchanged.
-                    // Dropping is safe, because the method has had no effect yet.
+                    // If this process was paused, the caller may have timed out and sent later
+                    // calls to another node. This call must not commit after those, so drop it.
+                    // That is safe, because the method has had no effect yet. The row's conditional
+                    // write is not enough, because the later calls may have left the row unchanged.
                     if self.was_paused_since_arrival(call, received_at) {
                         return Err(unavailable_error("its machine was frozen"));
                     }
@@ -335,10 +339,10 @@ impl Objects {
     ) -> Result<Option<Sibling>, ObjectError> {
         let result = match call.trigger {
             Trigger::Timer => self.kv.strong().read(&object.key).await,
-            // This read also completes or aborts all pending Paxos writes to the row. An earlier
-            // call may have timed out with its write still pending, and the current call may be
-            // meant to undo that write. So the pending write must not take effect after the current
-            // call, even if the current call writes nothing.
+            // Use a read that also completes or aborts all pending Paxos writes to the row. Suppose
+            // that a call to set a flag has timed out with its write still pending. After a plain
+            // read, a later call to clear the flag would write nothing. The pending write could
+            // then still set the flag.
             Trigger::Call { .. } | Trigger::Wake => {
                 self.kv.strong().read_settled_as_writer(&object.key).await
             }
@@ -351,9 +355,9 @@ impl Objects {
             // Start speculatively from the local replica's row. If that row is stale, the
             // conditional write fails and the turn restarts.
             //
-            // Do not speculate if the change log is full, because the write would be refused before
-            // its condition is checked. A stale row would then go unnoticed. The call would fail,
-            // although it might have needed no write had it run on the current row.
+            // Do not speculate if the change log is full. The write would be refused before its
+            // condition is checked, so a stale row would go unnoticed. On the current row, the call
+            // might need no write and so succeed.
             Some(local_row) if self.kv.check_key_log_not_full(&object.key).is_ok() => turn
                 .start_from_local_row(
                     row_and_etag(local_row.as_ref()),
@@ -648,9 +652,9 @@ impl Objects {
             WriteOptions::default(),
         )?;
 
-        // Refuse the write for a full change log only while the call's response is undecided. Once
-        // the response is decided, the turn writes the row only to record deliveries or a failure.
-        // If such a write were refused, the puts would be delivered again and again.
+        // Check for a full change log only while the call's response is undecided. Later writes
+        // only record a failure, or that puts were delivered. If those writes were refused, the
+        // puts would be delivered again and again.
         if !turn.is_response_decided() {
             self.kv.check_key_log_not_full(&object.key)?;
         }

@@ -5,7 +5,7 @@
 use super::WITHHELD;
 
 /// How far to search backwards from a stack frame's position for the start of the `throw`
-/// statement. The frame points at the last argument in that statement, not at its start.
+/// statement. The search is needed because the frame points at the last argument in that statement.
 const STATEMENT_BYTES_MAX: usize = 400;
 
 /// Finds the statement that creates an error just before the byte `offset` in `code`. Returns the

@@ -55,9 +55,9 @@ const READ_CHUNK_BYTES: usize = 16 << 10;
 /// Each tick shrinks the socket buffers to this capacity, in case a large body has grown them.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
 const TICK_INTERVAL: Duration = Duration::from_secs(2);
-/// A busy process is killed if it sends nothing for more than this many ticks. A healthy engine
-/// would have reported a call timeout by then. The limit counts ticks, not elapsed time. A pause of
-/// the whole machine then counts as only one tick, and is not blamed on the app.
+/// A process that is loading or has open calls is killed if it sends nothing for more than this
+/// many ticks. A healthy engine would have reported a call timeout by then. The limit counts ticks
+/// and not elapsed time, so that a pause of the whole machine counts as only one tick.
 const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK_INTERVAL.as_secs() + 1;
 /// Like [`SILENT_TICKS_MAX`], for a process that runs jobs. It is five times a job's CPU time
 /// limit, because on a busy machine a job's wall time can far exceed its CPU time.
@@ -122,8 +122,8 @@ struct OpenCall {
     /// The number of the call's requests to external servers that have no response yet.
     pending_server_requests: u32,
     dependency_failure: Option<DependencyFailure>,
-    /// Whether this call is a job that was already abandoned at the previous tick. Such a job has
-    /// had one tick to clean up, and is now cancelled.
+    /// Whether this call is a job that was abandoned at the time of the last tick. If so, the next
+    /// tick cancels it. The job thus has at least one tick interval to clean up.
     was_abandoned_at_last_tick: bool,
 }
 
@@ -133,8 +133,8 @@ enum ProcessPhase {
     Serving,
     /// The call queue is closed, because this version of the app takes no more calls.
     Retired,
-    /// The process has exceeded a limit or died. Only the first such event of a process is
-    /// reported.
+    /// The process has exceeded a limit or died. Further failures of this kind are not reported for
+    /// it.
     Broken,
 }
 
@@ -408,9 +408,9 @@ impl Process {
             return self.version.requeue(call);
         }
 
-        // Jobs that share a process can delay each other, so set `has_shared_process` on the new
-        // job and on the latest open job. Each older open job got the flag when the next job
-        // arrived.
+        // Jobs that share a process can delay each other, so every open job needs
+        // `has_shared_process`. It is enough to set it on the new job and on the latest open job,
+        // because the older jobs already have it.
         if self.has_cancelled_job || !self.open_calls.is_empty() {
             let latest_open_call = self
                 .open_calls

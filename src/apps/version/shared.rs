@@ -24,8 +24,8 @@ pub type NestedRequestHandler =
     Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
 
 /// A request extension that marks a request as coming from the app. A remote client cannot forge
-/// it. The [`Caller`] has the app's identity. If a client such as a device called the app, it also
-/// carries that client's quota, which the request counts against.
+/// it. The [`Caller`] has the app's identity. If the app is serving a client such as a device, the
+/// `Caller` also carries that client's quota, so that the request counts against it.
 #[derive(Clone)]
 pub struct NestedCaller(pub Caller);
 

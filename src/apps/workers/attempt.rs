@@ -46,8 +46,8 @@ impl From<CallError> for AttemptError {
 }
 
 /// Whether an attempt's writes count against the write quota of the device that caused the job. A
-/// refused or interrupted attempt does not count. Such an attempt is repeated until the outage
-/// ends, which could exhaust the quota.
+/// refused or interrupted attempt does not count, because its retries during an outage could
+/// exhaust the quota.
 pub(super) fn counts_against_quota(outcome: &Result<(), AttemptError>) -> bool {
     matches!(outcome, Ok(()) | Err(AttemptError::Failed(_)))
 }
@@ -163,8 +163,8 @@ impl Workers {
             _ if attempt.was_killed.load(Ordering::Relaxed) => {
                 Err(AttemptError::Interrupted("its process was killed"))
             }
-            // The app version changed during the attempt. The job may have failed because it called
-            // a method that the new version has removed.
+            // The app version changed during the attempt, so do not blame the job. It may have
+            // called a method that the new version has removed.
             (Ok(Err(_)), None)
                 if self.control.state().sections.app.revision != initial_revision =>
             {

@@ -120,8 +120,8 @@ impl Workers {
                 .filter_map(|job| time::parse_rfc3339(job.died_at.as_ref()?))
                 .chain(oldest_died_at_ms)
                 .min();
-            // Raise the alarm for an overdue job now. The rest of the scan can take long if many
-            // jobs fail.
+            // If a dead job is overdue, raise the alarm without waiting for the remaining pages.
+            // They can take long if the handler fails for many jobs.
             if oldest_died_at_ms.is_some_and(|died_at_ms| {
                 died_at_ms + DEAD_JOB_ALARM_AGE_MS < self.cluster.earliest_time_ms()
             }) {
@@ -216,8 +216,8 @@ impl Workers {
         }
         outcome.map_err(|_already_logged| NodeError::Busy)?;
 
-        // Delete the job in the app's name, because commands from the app are not written to the
-        // audit log.
+        // Delete the job with the app as the caller. That keeps the deletion out of the audit log,
+        // which omits the app's commands.
         let app_caller = Caller {
             name: APP_PREFIX.into(),
             ..Caller::local()

@@ -22,9 +22,9 @@ use ringfort_proto::tasks::state::FENCE_RECOVERY_INCREMENT;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::exported;
 
-/// A register is a bucket whose writes are guarded by fencing tokens. Removing or restoring a
-/// register raises its tokens by [`FENCE_RECOVERY_INCREMENT`]. A full restore assumes that the
-/// original cluster has made at most this many such jumps since the backup.
+/// A `register` bucket holds locks with fencing tokens. Removing or restoring such a bucket makes
+/// its tokens jump by [`FENCE_RECOVERY_INCREMENT`]. A full restore assumes that the original
+/// cluster has made at most this many jumps since the backup.
 const FENCE_JUMPS_AFTER_BACKUP_MAX: u64 = 256;
 /// The first pass parses only this many rows of each bucket, and verifies the other rows by the
 /// file's checksum alone. Parsing all rows would make clients wait longer for the first restored
@@ -96,10 +96,10 @@ impl Contents {
     /// Raises the saved fencing tokens above any token that the original cluster has issued since
     /// the backup.
     ///
-    /// Tokens are based on microsecond timestamps, so this adds the time elapsed since the backup.
-    /// Simply using the current time would be unsafe, because a saved token may already be ahead of
-    /// the clock: each restore makes the tokens jump forward. A full restore also adds a margin for
-    /// the jumps that the original cluster may have made since the backup.
+    /// Tokens grow with the clock, in microseconds, so each saved token is advanced by the time
+    /// since the backup. Setting it to the current time would be unsafe, because earlier restores
+    /// may have made it jump ahead of the clock. A full restore also adds a margin for any jumps
+    /// that the original cluster has made since the backup.
     pub(super) fn advance_fencing_tokens(&mut self, now_ms: u64, is_full_restore: bool) {
         let backup_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
         let add_elapsed_time = |saved_token: u64| {
@@ -110,10 +110,10 @@ impl Contents {
             .values_mut()
             .for_each(|task| task.fence = add_elapsed_time(task.fence));
 
-        // A floor is the lower bound for a register's tokens. A full restore gives every register
-        // the same floor, derived from the highest saved floor. A register's own saved floor could
-        // be too low, because the original cluster may have re-created that register since the
-        // backup. A new register's tokens start above those of every removed register.
+        // A floor is the lower bound for the tokens of a `register` bucket. The original cluster
+        // may have re-created such a bucket since the backup. Its tokens then start above those of
+        // every removed `register` bucket, so its own saved floor may be too low. A full restore
+        // therefore gives all these buckets the same floor, derived from the highest saved floor.
         let highest_floor = self
             .buckets
             .iter()
@@ -150,9 +150,9 @@ impl Contents {
             1 + now_ms.abs_diff(time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms));
 
         let lower_bound_for = |SavedBucket { header, .. }: &SavedBucket| {
-            // Only strongly consistent buckets and buckets with a sink need a lower bound. Other
-            // buckets would gain nothing from it. And with a bound in the future, last-write-wins
-            // would no longer order their writes by wall clock time.
+            // Only strongly consistent buckets and buckets with a sink need a lower bound. In other
+            // buckets, a bound in the future would only do harm: last-write-wins would no longer
+            // order writes by wall clock time.
             let has_sink = self
                 .configuration
                 .sinks

@@ -44,9 +44,9 @@ impl Contents {
             .map(String::as_str)
             .collect();
 
-        // Prefer the setting saved in the backup, because it lists all of the cluster's keys, not
-        // only the admin's. Also, if the admin has already run `age --decrypt` on the file, the
-        // saved setting is the only sign that the backup was encrypted.
+        // Prefer the setting saved in the backup. It lists all of the original cluster's keys, not
+        // only the key that decrypted this backup. And if the admin has already run `age --decrypt`
+        // on the file, the saved setting is the only sign that the backup was encrypted.
         //
         // But ignore the saved setting if it lacks the key that decrypted this backup, because the
         // admin could then not decrypt new backups. That key can be missing if a machine's local

@@ -1,6 +1,6 @@
 //! Raises an alarm if a restore was interrupted, or if a restored cluster has not yet been promoted
-//! to replace the original. Also raises one if a repair of damaged control files (the cluster's
-//! metadata) has lost the names of buckets.
+//! to replace the original. Also raises an alarm if bucket names were lost when the cluster's
+//! damaged metadata files were repaired.
 
 use crate::Backups;
 use ringfort_observe::alarm::{Finding, Subject};

@@ -17,9 +17,9 @@ use ringfort_proto::kv::index::INDEXES_MAX;
 use ringfort_runtime::error::NodeError;
 
 /// A bucket may have a lower bound for the timestamps of new writes. The staging bucket inherits
-/// the replaced bucket's bound, plus this margin. The margin covers the writes that the replaced
-/// bucket has already received. Their timestamps lie slightly above its bound, because each write
-/// advances the counter of a hybrid logical clock.
+/// the replaced bucket's bound, plus this margin. The margin is needed because the replaced bucket
+/// may already have writes slightly above its bound: timestamps come from a hybrid logical clock,
+/// which each write advances.
 const TIMESTAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
@@ -66,9 +66,8 @@ pub(super) fn adopt_existing_definition(
     state.check_not_linked(name)?;
 
     // A bucket of app objects (stateful instances of the app's classes) is normally recognized by
-    // `ALARMS_INDEX`. But a "recovered" bucket has lost its indexes: a repair rebuilt it after the
-    // control files (the cluster's metadata) were damaged. So assume that a recovered bucket may
-    // hold app objects.
+    // `ALARMS_INDEX`. But a recovered bucket has no indexes, because it was rebuilt by a repair of
+    // the cluster's damaged metadata files. So assume that it may hold app objects.
     let backup_has_objects =
         saved_header.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved_header.name);
     // The repair also had to guess the bucket's kind from its values. A `siblings` bucket (retains
@@ -145,10 +144,9 @@ impl Restore {
         sinks.check_outboxes_empty(name).await?;
         self.lock.finish(filled_buckets).await?;
 
-        // Send the deletes only after the switch has succeeded, or consumers could lose keys that
-        // still exist. A failure to compute or send the deletes only adds a note to the report. It
-        // must not fail the restore, because computing them reads the old bucket, which may be
-        // damaged.
+        // Send the deletes only after the switch has succeeded, or consumers could delete keys that
+        // still exist. A failure to compute or send the deletes only adds a note to the report.
+        // Computing them reads the old bucket, and damage to that bucket must not fail the restore.
         let log_deletes = async { sinks.log_changes(staging_id, deletes_result?).await };
         if let Err(error) = log_deletes.await {
             report.notes.push(format!(

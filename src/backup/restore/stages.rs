@@ -29,9 +29,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::storing::ImportWriter;
 use ringfort_transfer::import::{RowError, exported};
 
-/// The first stage takes buckets, the smallest first, while their total [`TargetBucket::weight`]
-/// fits a budget. The budget is the weight of the whole restore divided by
-/// [`FIRST_STAGE_BUDGET_DIVISOR`], but at least this value.
+/// The minimum budget of the first stage. That stage takes buckets, the smallest first, while their
+/// total [`TargetBucket::weight`] fits its budget. The budget is normally the weight of the whole
+/// restore divided by [`FIRST_STAGE_BUDGET_DIVISOR`].
 const FIRST_STAGE_BUDGET_MIN: u64 = 10_000_000;
 const FIRST_STAGE_BUDGET_DIVISOR: u64 = 200;
 const UNDELIVERED_BATCH_BYTES: usize = 1024 * 1024;

@@ -324,9 +324,9 @@ impl Client {
 
         let mut retries = self.retries();
         let (mut listing, object) = loop {
-            // Disable the retries inside `list`, since this loop has its own. One of the requests
-            // in `list`, the one for object versions, is optional. If it kept failing, retrying it
-            // would delay a finished backup for the whole retry period.
+            // Disable the retries inside `list`, since this loop has its own. `list` also requests
+            // the object versions, which are optional here. Retrying that request could delay a
+            // finished backup for the whole retry period.
             match (Self {
                 retry_period: Duration::ZERO,
                 ..self.clone()
@@ -496,9 +496,8 @@ impl Client {
         let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str())
             .map_err(|error| S3Error::permanent(error.to_string()))?;
         // A cluster that was restored as a copy of another must not call external servers, so its
-        // `settings.outbound` is overridden to forbid that. But it must still be able to list and
-        // download backups. So GET and HEAD requests use the configured value, without the
-        // override.
+        // `settings.outbound` forbids all calls. But the copy must still list and download backups.
+        // So GET and HEAD requests use `outbound` as configured, without that restriction.
         let settings = self.configuration.current();
         let outgoing_calls = if matches!(request.method, Method::Get | Method::Head) {
             &settings.configured().outbound

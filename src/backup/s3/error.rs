@@ -14,9 +14,9 @@ use ringfort_base::{time, units};
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 
-/// If S3 rejects a request and the clock skew exceeds this value, the message blames the skew.
-/// Servers tolerate up to 15 minutes of skew. Beyond that, some report only an expired or denied
-/// request, without naming the skew.
+/// If S3 rejects a request and the clock skew exceeds this value, the message blames the skew. The
+/// error code alone is not enough: when the skew exceeds their limit (up to 15 minutes), some
+/// servers report only an expired or denied request.
 const CLOCK_SKEW_THRESHOLD_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 
@@ -95,9 +95,9 @@ impl S3Error {
         }
     }
 
-    /// Explains a listing that failed with "not found". This happens if the server reads the
-    /// bucket's name from the host name. Such a server treats the URL's path as an object name, and
-    /// finds no such object.
+    /// Explains a listing that failed with "not found". This happens if the server takes the
+    /// bucket's name from the host name, and the URL also has a path. The server then treats the
+    /// path as the name of an object, which does not exist.
     pub fn explain_listing(self) -> Self {
         if !self.is_not_found {
             return self;

@@ -47,10 +47,10 @@ const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
 /// this age, which is far longer than the test's timeout.
 const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
-/// The smallest part size that is used for a multipart upload. S3 accepts at most 10,000 parts,
-/// each of at least 5 MiB, so a large backup needs larger parts. Some servers also require equal
-/// part sizes. The size is therefore chosen in advance, from the backup's estimated size. It grows
-/// during the upload only if that estimate was far too low.
+/// The minimum part size of a multipart upload. S3 requires at least 5 MiB, and accepts at most
+/// 10,000 parts, so a large backup needs larger parts. Some servers require all parts to have the
+/// same size, so the size is chosen in advance from the backup's estimated size. It grows during
+/// the upload only if that estimate was far too low.
 const PART_BYTES_MIN: u64 = 8 * 1024 * 1024;
 const TARGET_PART_COUNT: u64 = 5000;
 /// After this many parts, the part size doubles every [`PARTS_PER_DOUBLING`] parts.
@@ -83,7 +83,8 @@ pub(super) fn part_bytes(uncompressed_bytes: u64) -> usize {
 struct AttemptHistory {
     failure_count: u32,
     next_attempt_at: Instant,
-    /// When a peer was last seen uploading. This node does not upload while the field is set.
+    /// When a peer was last seen uploading. This node does not upload while the field is set. It is
+    /// cleared once all peers respond and none is uploading, or after `TAKEOVER_DELAY`.
     peer_seen_uploading_at: Option<Instant>,
 }
 
@@ -127,9 +128,9 @@ impl S3Backups {
                     .min(schedule.interval / 4)
                     .max(RETRY_DELAY_MIN);
 
-            // Report every failure from the second on. Report the first only if it is an S3 error
-            // and the S3 credentials are set. Any other first failure may just mean that the nodes
-            // are still starting, or that an admin is still entering the settings.
+            // Report the first failure only if it is an S3 error and the S3 credentials are set.
+            // Any other first failure may only mean that the nodes are starting, or that an admin
+            // is still entering the settings. Report every later failure.
             if history.failure_count > 1
                 || (matches!(error, NodeError::S3(_)) && schedule.dir.has_credentials())
             {
@@ -246,10 +247,9 @@ impl S3Backups {
         }
 
         // An empty cluster (no buckets and no tasks) may be waiting to be restored from another
-        // cluster's backups. An empty backup must not become the newest one beside those. A folder
-        // without such backups proves nothing, because the wrong folder may be configured. So an
-        // empty cluster uploads only if the folder has no other cluster's backups, and there are
-        // documents to save.
+        // cluster's backups. If the folder has such backups, skip the upload, so that an empty
+        // backup does not become the newest. If the folder has none, the wrong folder may be
+        // configured, so upload only if there are documents to save.
         let has_backups_of_other_clusters = initial_listing
             .objects
             .iter()

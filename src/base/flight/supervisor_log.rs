@@ -1,7 +1,7 @@
 //! Forwards log lines from the supervisor process to its worker process, which writes the log. The
 //! supervisor appends the lines to the crash buffer, a shared memory region that the worker polls.
 //! Neither process waits for the other. The buffer starts zeroed and no line contains a zero byte,
-//! so the first zero marks the end.
+//! so the first zero byte marks the end of the lines.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;

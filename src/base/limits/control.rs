@@ -15,15 +15,15 @@ pub const CONTROL_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 pub const CONTROL_LEASE: Duration = Duration::from_millis(750);
 /// A node no longer counts as the leader if a write to its own disk takes longer than this.
 pub const LEADER_DISK_STALL_MAX: Duration = Duration::from_secs(2);
-/// How long a command waits for a leader with a majority. The command is then refused, so the
-/// client learns the reason within two seconds.
+/// How long a command waits for a leader that reaches a majority. After this time the command is
+/// refused, so that the client gets an error within two seconds.
 pub const CONTROL_LEADER_TIMEOUT: Duration = Duration::from_millis(1700);
 /// How long to wait for a logged command to commit. After that its outcome is unknown.
 pub const CONTROL_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest network round trip that the election and gossip timeouts are designed for.
 pub const CONTROL_ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
-/// The lowest throughput to a peer that the timeouts are designed for, in bytes per second. For
-/// comparison, two peers that share a 1 Mbit/s link each get more than 1.5 times this rate.
+/// The lowest throughput to a peer that the timeouts are designed for, in bytes per second. It is
+/// about a quarter of a 1 Mbit/s link, so two peers can share such a link with room to spare.
 pub const CONTROL_THROUGHPUT_MIN: u64 = 32 * 1024;
 /// How often a node checks the timers of the Raft group.
 pub const CONTROL_TICK: Duration = Duration::from_millis(50);

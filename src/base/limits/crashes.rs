@@ -35,9 +35,9 @@ pub const RUNTIME_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// The total time allowed for sending a crash report to all peers.
 pub const CRASH_SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After this many consecutive early exits of the worker, the supervisor starts the rescue console
-/// instead, a web page for diagnosis and repair. Any transient cause would have passed during the
-/// restart delays, so another start would fail too.
+/// If the worker exits soon after its start this many times in a row, the supervisor stops
+/// restarting it. It starts the rescue console, a web page for diagnosis and repair. Another
+/// restart would fail too, because a transient cause would have passed by then.
 pub const EXITS_BEFORE_RESCUE: u32 = 5;
 /// The timeout for the rescue console's check of all stored data.
 pub const RESCUE_EXAMINE_MAX: Duration = Duration::from_secs(900);

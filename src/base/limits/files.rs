@@ -13,13 +13,14 @@ pub const IMPORT_ROW_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 /// sender is authenticated and allowed to write.
 pub const IMPORT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many bytes of rows an import may have in flight. At this limit the import waits until the
-/// older half of those rows is written. A higher limit would delay client writes on a slow link. It
-/// would also fill the connection to a replica that accepts one row at a time.
+/// older half of those rows is written. With a higher limit, the rows would delay client writes on
+/// a slow link. They would also fill the connection to any replica that processes rows one at a
+/// time.
 pub const IMPORT_BYTES_IN_FLIGHT: usize = 1024 * 1024;
 
 /// The maximum size of a signed release file, about twenty times the size of a real one.
 pub const RELEASE_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// How long a machine must run a new release before its upgrade counts as successful. A leak or an
-/// error under load appears within this time. Yet it is short enough that a rolling upgrade of
-/// three machines takes only two minutes.
+/// How long a machine must run a new release before its upgrade counts as successful. It is long
+/// enough to reveal a leak or an error under load, yet a rolling upgrade of three machines takes
+/// only two minutes.
 pub const RELEASE_PROBATION: Duration = Duration::from_secs(30);

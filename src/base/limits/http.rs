@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::limits::LIST_PAGE_MAX;
 
-/// How long a connection may be idle. Most devices send a request once a minute, and many proxies
-/// keep an idle connection for a minute. The timeout must be longer than that, or the connection
-/// could close just as the next request is sent, and that request would be lost.
+/// How long a connection may be idle. It must exceed a minute: most devices send a request once a
+/// minute, and many proxies reuse a connection that has been idle for that long. A request would be
+/// lost if the node closed the connection just as the request was sent.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long a client may stop reading its response while other responses wait for memory.
@@ -24,8 +24,8 @@ pub const H1_CHUNK_BYTES: usize = 64 * 1024;
 /// of large bodies cannot block them.
 pub const SMALL_BODY_BYTES_MAX: usize = 16 * 1024;
 
-/// After a request is refused, how long its client may keep sending before the connection is
-/// closed. This gives the client time to read the error response.
+/// How long a connection stays open after a request is refused, while the client is still sending.
+/// This gives the client time to read the error response.
 pub const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of concurrent connections of one machine, however much memory it has.
@@ -33,8 +33,8 @@ pub const CONNECTIONS_MAX: usize = 1_000_000;
 
 /// The default limit on concurrent connections from one IP address (one /64 for IPv6), so that no
 /// single address takes all connections. Beyond the limit, that address's longest-idle connection
-/// is closed. Loopback is exempt: its clients are on this machine already, and proxies connect from
-/// there.
+/// is closed. Loopback is exempt, because its clients already have access to this machine, and
+/// because a local proxy connects on behalf of many clients.
 pub const CONNECTIONS_PER_ADDRESS_DEFAULT: usize = 1000;
 
 /// The maximum number of concurrent connections to the local Unix socket for administration. They
@@ -49,7 +49,7 @@ pub const H2_CHUNK_BYTES: usize = 16 * 1024;
 /// to leave room for the tombstones among the page's rows. A larger response would stay in memory
 /// for longer.
 pub const PEER_ROWS_MAX: usize = 2 * LIST_PAGE_MAX;
-/// How long a replica may take to return rows. It may first have to apply recent writes to its
-/// index. A dead replica is detected sooner, when its connection fails. The timeout starts again
-/// for each replica that is tried.
+/// How long each replica may take to return rows. The timeout is long because the replica may first
+/// have to apply recent writes to its index. A dead replica does not cause this long a wait,
+/// because its connection fails sooner.
 pub const PEER_ROWS_TIMEOUT: Duration = Duration::from_secs(4);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The maximum size of one log line. It holds a message of a screen or two with its fields, or a
-/// backtrace.
+/// The maximum size of one log line. It is enough for a backtrace, or for a message that fills two
+/// screens plus its fields.
 pub const LOG_LINE_BYTES_MAX: usize = 32 * 1024;
 /// The size of a log block, the unit that a search either reads or skips. A block takes one disk
 /// read and holds a few hundred lines.
@@ -27,9 +27,9 @@ pub const PEER_CLOCK_AHEAD_MS_MAX: u64 = 60_000;
 /// The default number of lines in a page, which fill a screen or two.
 pub const LOG_PAGE_LINES_DEFAULT: usize = 200;
 
-/// The maximum number of black boxes on one node. A black box is a copy of a peer's logs. At any
-/// time, two peers send their logs to this node. The other boxes are left over from peers that did
-/// so earlier.
+/// The maximum number of black boxes on one node. A black box is a copy of one peer's logs. Only
+/// two peers at a time send their logs to a node, but the node also keeps the boxes of earlier
+/// senders.
 pub const BLACK_BOXES_MAX: usize = 8;
 /// The maximum size of one black box. It covers the peer's crash reports, and the peer's log,
 /// timeline and metrics with their indexes. Even a small machine can spare this much.
@@ -43,7 +43,8 @@ pub const TIMELINE_PAGE_MAX: usize = 500;
 /// The default number of entries in a page of the timeline.
 pub const TIMELINE_PAGE_DEFAULT: usize = 200;
 /// The timeline links an event to its cause only if they are at most this far apart. The window is
-/// long enough for the slowest effects: replacing a Raft voter, and the first anti-entropy repair.
+/// long enough for the events that follow their cause last: the replacement of a Raft voter, and
+/// the first anti-entropy repair.
 pub const TIMELINE_CAUSE_WINDOW_MS: u64 = 5 * 60 * 1000;
 
 /// How many log lines a support bundle (a diagnostics archive) holds. They take 8 MiB as text, and

@@ -25,9 +25,9 @@ pub const SWIM_PACKET_BYTES: usize = 1100;
 /// The maximum number of queued membership messages: a few for every node. Beyond this the oldest
 /// message is dropped, as a network might drop it.
 pub const QUEUED_MEMBER_MESSAGES_MAX: usize = 4 * NODES_MAX;
-/// How long a node must be unreachable before it may be treated as permanently lost without an
-/// operator's confirmation. A reboot with updates, a file system check, or reconnecting a cable
-/// takes less time.
+/// A node that has been unreachable for this long may be treated as permanently lost, without an
+/// operator's confirmation. Ordinary outages are shorter: a reboot with updates, a file system
+/// check, or an unplugged cable.
 pub const NODE_LOST_AFTER: Duration = Duration::from_secs(3600);
 
 /// The maximum length of a join token. It suffices for [`NODE_ADDRESSES_MAX`] addresses of maximum

@@ -23,8 +23,8 @@ pub const ACTIVE_COMPARISONS_MAX: usize = 4;
 /// priority. Client writes are refused at four times this backlog.
 pub const REPAIR_UNINDEXED_BYTES_MAX: usize = crate::limits::UNINDEXED_BYTES_MAX / 4;
 
-/// How long the wall clock must be stable after a forward jump before the new time is used to
-/// delete expired values. Three days let an operator correct on Monday a clock that went wrong on
-/// Friday evening. Meanwhile, expired values from before the jump keep using disk space. Jumps are
-/// tracked in fixed windows of this length, so the wait can be up to twice as long.
+/// After the wall clock jumps forward, it must be stable for this long before the new time is used
+/// to delete expired values. Until then, older values that have expired keep their disk space.
+/// Three days give an operator until Monday to correct a clock that went wrong on Friday evening.
+/// The wait can be up to twice as long, because jumps are tracked in fixed windows of this length.
 pub const CLOCK_TRUSTED_AFTER: Duration = Duration::from_secs(72 * 3600);

@@ -13,9 +13,9 @@ pub const FIRST_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// several of the largest values, and is a small part of a segment.
 pub const COMMIT_GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The maximum size of an object's record after a write: two siblings (concurrently written values)
-/// of maximum size, and their metadata. Beyond this, a client must read the key and merge its
-/// siblings first.
+/// The maximum size of an object's record after a write. It is enough for two siblings
+/// (concurrently written values) of maximum size, and their metadata. To write to a key whose
+/// record would grow larger, a client must first read and merge its siblings.
 pub const RECORD_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The maximum size of one journal record. During a network partition, each replica of a key can

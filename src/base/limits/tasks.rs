@@ -9,11 +9,11 @@ pub const TASK_TEXT_BYTES_MAX: usize = 1024;
 /// The delay between a failed first attempt and the second attempt.
 pub const TASK_FIRST_RETRY_DELAY_MS: u64 = 2000;
 /// How often a node checks whether a task is due. If a task's runner (the program or node that runs
-/// it) dies, another runner must take over at most two seconds after the runner's heartbeat
-/// timeout. This interval is well below those two seconds.
+/// it) dies, another runner must take over within two seconds after the heartbeat timeout expires.
+/// So this interval must be well below two seconds.
 pub const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest wait before a task runner polls for work again. It is short, so that a correction of
-/// the clock takes effect soon.
+/// The longest wait before a task runner polls for work again. It is short, so that a runner soon
+/// notices a task that has become due because the clock was corrected.
 pub const TASK_POLL_DELAY_MS_MAX: u64 = 5000;
 
 /// How long the ledger (the history of task runs) keeps a row: a year, plus a month in which to

@@ -21,8 +21,9 @@ use crate::time;
 /// The queue counts as overloaded once its polls take more than this percentage of one thread's
 /// time.
 const BUSY_PERCENT_MAX: u64 = 85;
-/// The burst allowance: how much work beyond [`BUSY_PERCENT_MAX`] is tolerated before polls are
-/// spread over all threads. A single poll that takes longer than this counts as blocked.
+/// A duration with two uses. The queue tolerates a burst of this much work beyond
+/// [`BUSY_PERCENT_MAX`] before it counts as overloaded. And a single poll that takes longer than
+/// this counts as blocked.
 const BURST_NS_MAX: u64 = 10_000_000;
 
 #[cfg(test)]
@@ -73,9 +74,9 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Lets older ready tasks run before the caller continues. Normally this does nothing, because the
-/// queue is first in, first out. Under overload, tokio schedules the tasks and runs the newest
-/// first, so this function yields.
+/// Lets older ready tasks run before the caller continues. Normally they have already run, because
+/// the queue is first in, first out, and this function does nothing. It yields only if the queue is
+/// overloaded or not started, because tokio then schedules the tasks and runs the newest first.
 pub async fn yield_to_ready_tasks() {
     if QUEUE
         .get()

@@ -31,9 +31,9 @@ use ringfort_base::time::BootTime;
 
 pub(super) mod process;
 
-/// `alone` starts copies of its own executable as helper processes. This environment variable
-/// selects a helper's role. The value is [`GUARD_ROLE`] for the guard. The guard starts a second
-/// helper, which will `exec` the command. For that helper, the value is the guard's process ID.
+/// `alone` runs its own executable as two helper processes, and this environment variable tells
+/// them apart. For the guard, the value is [`GUARD_ROLE`]. For the guard's child, which will `exec`
+/// the command, the value is the guard's process ID.
 const ROLE_VARIABLE: &str = "RINGFORT_ALONE_ROLE";
 const GUARD_ROLE: &str = "guard";
 

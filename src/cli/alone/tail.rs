@@ -1,6 +1,6 @@
-//! Forwards the output of the command that `ringfort alone` runs. The last bytes are retained for
-//! the run history of its task (the ledger). Separate threads copy the output, so a slow reader may
-//! delay the command but never the lease renewal.
+//! Forwards the output of the command that `ringfort alone` runs. The last bytes are kept for the
+//! ledger, which is the history of the command's runs. Separate threads copy the output, so a slow
+//! reader may delay the command but never the lease renewal.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, PipeWriter, Read, Write};
@@ -50,8 +50,8 @@ impl OutputTail {
         let is_same_file = file_id(&stdout)? == file_id(&stderr)?;
         let stderr_pipe = tail.spawn_copier(stderr, alive_tx.clone())?;
 
-        // If stdout is a terminal, let the command inherit it. With a pipe, the output would appear
-        // late, because most programs then buffer it. If stdout and stderr are the same file, they
+        // If stdout is a terminal, let the command inherit it, because most programs buffer their
+        // output to a pipe. Otherwise use a pipe. If stdout and stderr are the same file, they
         // share one pipe to keep the lines in order.
         if !stdout.is_terminal() {
             command.stdout(if is_same_file {

@@ -112,8 +112,8 @@ impl DevApp {
         };
 
         // Allow unsigned apps, and allow the app to import data files from its own directory. These
-        // settings are cluster-wide, but one node may apply a change later than another. So send
-        // them to every node before the app is deployed.
+        // settings are cluster-wide, but they reach the other nodes with a delay. Set them through
+        // every node, so that all nodes have them before the app is deployed.
         for (_, client) in &app.nodes {
             for (key, value) in [
                 ("app_unsigned", "true"),

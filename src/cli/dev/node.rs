@@ -29,9 +29,9 @@ use ringfort_store::data_dir;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two checks of a node's readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Limits the disk space for automatic backups in the default directory. Dev nodes get the value 0,
-/// which turns those backups off. A developer can still enable backups with the setting
-/// `backup_dir`. That would be impossible if the environment forced `backup_dir` to `off`.
+/// The environment variable that limits the disk space for automatic backups in the data directory.
+/// Dev nodes get 0 by default, which turns those backups off. Forcing `backup_dir` to `off` would
+/// also do that, but a developer could then not enable backups by changing that setting.
 const BACKUP_SPACE_VARIABLE: &str = "RINGFORT_BACKUP_SPACE";
 
 /// One node of the dev cluster, with its process once it is started.
@@ -352,9 +352,9 @@ async fn wait_until_ready(control_client: &Client, pid: Option<u32>) -> Result<(
     }
 }
 
-/// Checks that the node behind the control socket is ready, and is the node that this command
-/// started as process `pid`. A node outside the process group of `pid` is a different node, which
-/// was already running on the same data directory.
+/// Checks that the node behind the control socket is ready, and belongs to the process group of
+/// `pid`, the process that this command started. If the group differs, another node was already
+/// running on the same data directory.
 async fn check_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {
     control_client.get_bytes("/readyz").await?;
     let status: Status = control_client.get("/v1/status").await?;

@@ -34,10 +34,10 @@ impl WebPort {
         let io_failure = |error| Failure::io(self.config_file.display(), &error);
         let config_text = std::fs::read_to_string(&self.config_file).map_err(io_failure)?;
 
-        // The preferred port is usable if it is free, or if the node itself holds it after a
-        // restart. Assume that the node holds it if the configuration file names the port and the
-        // node reports a URL for its pages. The request for that URL is retried, because it fails
-        // until the node has loaded the app.
+        // The preferred port is usable if it is free, or if the node already listens on it because
+        // an earlier run configured it. Assume the latter if the configuration file names the port
+        // and the node reports a URL for its pages. The node reports that URL only after it has
+        // loaded the app, so the request is retried.
         let is_configured =
             config_text.contains(&format!("web_port = \"{}\"", self.preferred_port));
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred_port)).is_ok()

@@ -47,9 +47,8 @@ pub(super) fn prepare_data_dir(
 /// Preserves the data after an uninstallation, and moves the configuration into the data directory.
 ///
 /// Makes the directory accessible only to root, because the service's account is deleted and a new
-/// account may reuse its user id. The owner of the files inside is not changed to root. Ringfort
-/// trusts root-owned files, and a compromised service may have left malicious programs or links in
-/// the directory.
+/// account may reuse its user id. The files inside keep their owner. Ringfort trusts root-owned
+/// files, so giving them to root would make it trust whatever a compromised service left there.
 pub(super) fn preserve_after_uninstall(data_dir: &Path, config_file: &Path) -> io::Result<()> {
     chown(data_dir, Some(0), Some(0))?;
     fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700))?;

@@ -4,9 +4,9 @@
 //!
 //! The archive is untrusted: the Ringfort service's unprivileged user supplies it, and can change
 //! it at any moment. So this command copies the archive to a private directory, and verifies the
-//! copy's signature. It trusts the built-in public keys and the keys in the root-owned directory
-//! `KEYS`. Only a newer release is accepted. The new program is synced to disk and then installed
-//! by one rename, so a power cut leaves either the old or the new program.
+//! copy's signature. The signature is checked against the built-in public keys and the keys in the
+//! root-owned directory `KEYS`. Only a newer release is accepted. The new program is synced to disk
+//! and then installed by one rename, so a power cut leaves either the old or the new program.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};

@@ -92,9 +92,9 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> CommandResult
         }
     };
 
-    // If the service listens on a port below 1024, the earlier installation's unit grants the
-    // capability for that. The package's unit gets the capability only from a drop-in file. So
-    // write that file, if it is needed, before removing the earlier unit.
+    // To listen on a port below 1024, the service needs a capability. The systemd unit that is
+    // about to be removed grants it, but the package's unit needs a drop-in file for that. So write
+    // the drop-in first, if it is needed.
     write_changed_files(
         &package::config_files_to_write(&InstallArguments::default())?,
         &mut Vec::new(),

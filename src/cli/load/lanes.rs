@@ -336,10 +336,9 @@ impl<'a> LoadRun<'a> {
         })
     }
 
-    /// Decides which connection the lane uses next. A response's `ringfort-nodes` header can
-    /// suggest other nodes. The lane then switches to one of them, as a real device would. It
-    /// chooses the first listed node with the same transport, so that it never changes from HTTPS
-    /// to plain HTTP.
+    /// Decides which connection the lane uses next. If the response's `ringfort-nodes` header
+    /// suggests other nodes, the lane switches as a real device would. It takes the first node with
+    /// the same transport, so that it never changes from HTTPS to plain HTTP.
     fn next_connection(&self, response: &NodeResponse) -> NextConnection {
         let suggested_urls = response
             .header("ringfort-nodes")

@@ -89,9 +89,9 @@ impl<'a> LongPollingDevices<'a> {
         }
     }
 
-    /// Reads the device's key, and then long-polls it. Returns when the node refuses a request, or
-    /// when a `retry-after` header signals that the node has reached its limit of concurrent long
-    /// polls.
+    /// Reads the device's key, and then long-polls it. Returns when the node refuses a request or
+    /// sends a `retry-after` header. That header means that the node has reached its limit of
+    /// concurrent long polls.
     async fn poll_until_refused(&self, device_number: u64, is_served: &mut bool) -> CommandResult {
         let mut connection = Box::pin(self.client.open()).await?;
         let mut query = "";

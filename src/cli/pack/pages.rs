@@ -173,10 +173,9 @@ fn has_private_jwk(json: &serde_json::Value) -> bool {
 /// Whether a file contains a private key. DER keys, JWK keys and keys from `ringfort app keygen`
 /// are recognized only if they make up the whole file.
 ///
-/// PEM, PGP, age and PuTTY keys are recognized anywhere in the file, by their marker strings. A
-/// marker alone is not enough, because the source code of a key-parsing library contains markers
-/// too. Key material must follow the marker. The exception is a PEM marker at the end of the file's
-/// first line, which always counts as a key.
+/// PEM, PGP, age and PuTTY keys are recognized anywhere in the file, by their marker strings. Key
+/// material must follow the marker, because the source code of a key-parsing library contains
+/// markers too. Only a PEM marker at the end of the file's first line counts on its own.
 fn is_private_key(content: &[u8]) -> bool {
     const MARKERS: [&str; 5] = [
         "PRIVATE KEY-----",

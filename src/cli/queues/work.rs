@@ -162,8 +162,8 @@ pub(super) async fn run(
 
     let mut consecutive_failures = 0;
     while !stop_signals.has_received_any() {
-        // A job's lease and TTL keep running out while this machine is suspended. So use the boot
-        // clock, which includes the time spent in suspend.
+        // A job's lease and TTL can expire while this machine is suspended. So use the boot clock,
+        // which includes the time spent in suspend.
         let requested_at = BootTime::now();
         let dequeue_result = tokio::select! {
             biased;
@@ -425,9 +425,10 @@ impl Worker<'_> {
             .unwrap_or_else(|_elapsed| Err(no_response_failure()))
     }
 
-    /// Renews the lease periodically. Returns only when the lease is lost or is about to expire.
-    /// `min_lease_left` is a lower bound on the remaining lease time. It is less than the full
-    /// lease duration if the dequeue response was delayed.
+    /// Renews the lease periodically. Returns only if a renewal is refused, or does not succeed
+    /// before the lease is about to expire. `min_lease_left` is a lower bound on the lease time
+    /// that remains at the call. It is less than the full duration if the dequeue response was
+    /// delayed.
     async fn keep_renewing_lease(&self, receipt: &str, mut min_lease_left: Duration) -> Failure {
         let renewal_body = json!(LeaseExtension {
             receipt: receipt.to_owned(),
@@ -601,10 +602,9 @@ impl Worker<'_> {
         let mut min_lease_left = time_left_to_start().max(time_left_of(self.options.lease));
 
         // Renew the lease now if it might expire soon, so that the command is not killed just after
-        // it starts. The renewal may be unnecessary, because `min_lease_left` is only a lower
-        // bound. It is the larger of two bounds. One is the time left to start the job, which ends
-        // when either the lease or the job's TTL expires. The other assumes that the lease began as
-        // early as `requested_at`.
+        // it starts. `min_lease_left` is only a lower bound, the larger of two. First, the lease
+        // lasts at least until the job's start deadline. Second, the lease began no earlier than
+        // `requested_at`.
         if !time_left_to_start().is_zero()
             && min_lease_left < (self.lease_duration() / 2).min(4 * BASE_DELAY)
         {

@@ -121,9 +121,8 @@ async fn report_missing_ids(
     let mut missing_ids = Vec::new();
     for hour in hours {
         // Each id begins with its hour, so this hour's ids are adjacent in the sorted
-        // `received_ids`. The node reports the count and the checksum of the ids that it delivered
-        // in this hour. Fetch those ids only if the received ids have a different count or
-        // checksum.
+        // `received_ids`. Compare their count and checksum with those of the hour's delivered ids.
+        // Fetch the delivered ids from the node only on a mismatch.
         let received_in_hour = received_ids
             .range(hour.hour.as_str()..)
             .take_while(|id| id.starts_with(&hour.hour));

@@ -141,9 +141,9 @@ pub(super) async fn run(
 }
 
 impl Consumer<'_> {
-    /// Whether the sink has no events left. An empty batch does not prove that, for two reasons.
-    /// The sink may still be copying the existing values of its buckets. And another consumer may
-    /// hold unconfirmed events, which are delivered again if that consumer crashes.
+    /// Whether the sink has no events left. An empty batch does not prove that. The sink may still
+    /// be generating events for values that its buckets already held. Or another consumer may hold
+    /// unconfirmed events, which are delivered again if that consumer crashes.
     async fn is_sink_empty(&mut self) -> Result<bool, Failure> {
         let sink: SinkView = self.request_json(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();

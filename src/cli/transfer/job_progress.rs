@@ -34,8 +34,8 @@ pub(super) async fn with_job_progress<T>(
                 .into_iter()
                 .flat_map(|machine| machine.running)
                 .filter(|it| it.name == job_name);
-            // Show nothing if several jobs have this name, because it is then unknown which of them
-            // this command started. Also show nothing until the job reports a percentage.
+            // Skip this update if the job has reported no percentage yet. Also skip it if several
+            // jobs have this name, because any of them could be the one that this command started.
             let (Some(running_job), None) = (
                 matching_jobs.next().filter(|it| it.percent.is_some()),
                 matching_jobs.next(),

@@ -41,8 +41,8 @@ pub struct ImportFile {
 
 impl ImportFile {
     /// Opens the file. The format comes from `--format`, or else from the file's extension. If
-    /// neither gives a format, it is detected from the content, but only for a pipe, a workbook or
-    /// a file without an extension. Any other file with an unknown extension is refused.
+    /// neither gives a format, it is detected from the content. A regular file with an unknown
+    /// extension is refused, unless it is a ZIP archive (as an Excel workbook is).
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
         let path = &arguments.file;
         let mut source = UploadSource::open(&arguments.file)?;

@@ -1,10 +1,10 @@
 //! Detects and repairs the loss of acknowledged writes on this node. The parent module states the
 //! invariants.
 //!
-//! A check first requests the journal positions that the peers last saw from this node. It then
-//! verifies the data journal and the control (Raft) journal against those positions. After a loss,
-//! it also advances the recovery. The node regains its Raft vote by catching up with the leader,
-//! and copies lost data back from other nodes (a *refill*).
+//! A check asks the peers which journal positions they last saw from this node. It verifies the
+//! data journal and the control (Raft) journal against those positions. After a loss, each check
+//! also takes the next step of the recovery. The node regains its Raft vote by catching up with the
+//! leader, and copies lost data back from other nodes (a *refill*).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,8 +38,9 @@ const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The state of the durability task between its checks.
 pub struct DurabilityChecker {
     durability: Arc<Durability>,
-    /// A refill waits for a contact with the Raft leader that is later than this time. Without such
-    /// a contact, this node's control state (the metadata that Raft replicates) may be stale.
+    /// A refill continues only after a contact with the Raft leader that is later than this time.
+    /// Before that contact, this node's control state (the metadata that Raft replicates) may be
+    /// stale.
     leader_contact_required_after: Instant,
     loss_reported_at: Option<Instant>,
     safe_term_requested_at: Option<Instant>,
@@ -385,10 +386,10 @@ impl DurabilityChecker {
         self.finish_refill().await
     }
 
-    /// Makes all register buckets skip ahead in their fencing tokens. A register bucket is a set of
-    /// locks, and issues an increasing token to each lock holder. A partial refill copies from too
-    /// few replicas, so it may miss the latest token. Without the skip, the bucket could issue that
-    /// token again.
+    /// Raises the fencing token counter of every register bucket (a set of locks). Each new lock
+    /// holder must get a higher token than all earlier holders. A partial refill copies from too
+    /// few replicas to be sure of the latest token, so the bucket could otherwise issue that token
+    /// again.
     async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {

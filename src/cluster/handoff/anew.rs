@@ -41,9 +41,9 @@ pub(super) struct SourceCopies {
 
 impl PartitionTransfer {
     /// Replaces the partition's stale objects. Returns whether the pull (the transfer of the
-    /// partition) may begin. A local object is stale if it differs from every source's copy. It is
-    /// replaced with the merge of those copies, or removed if no source has one. Each replacement
-    /// is a single write, so a failing source cannot leave the key missing.
+    /// partition) may begin. A local object is stale if it differs from every source's copy. A
+    /// stale object is replaced with the merge of those copies, or removed if no source has one.
+    /// Each replacement is a single write, so a failing source cannot leave the key missing.
     ///
     /// A bucket is skipped if this node may hold the only copy of an acknowledged write. The whole
     /// partition is skipped if too few sources remain for a complete refill. Skipping may let a
@@ -281,8 +281,8 @@ impl PartitionTransfer {
 }
 
 /// Drops the keys that this node does not own, if their owners hold every acknowledged write. A
-/// refill does not update these keys, so they may hold values that the owners have since deleted
-/// and purged. If this node became an owner again, anti-entropy would resurrect those values.
+/// refill does not update such keys, so a local copy may be a value that the owners have since
+/// deleted and purged. If this node became an owner again, anti-entropy would resurrect that value.
 pub(super) async fn drop_unowned_keys(
     handoff: &Arc<Handoff>,
     view: &View,

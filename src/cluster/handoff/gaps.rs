@@ -2,12 +2,12 @@
 //! (see `store::gaps`). The node refills a gap by copying its keys from the other owners, and
 //! serves all other keys meanwhile.
 //!
-//! A key is lost while a gap prevents this node from reading it. This node takes part in no quorum
-//! for a lost key, so the local copy does not change during the refill. Each key is copied from
-//! N-W+1 other owners (the sources), where N is the number of replicas and W the write quorum. An
-//! acknowledged write is missing from at most N-W owners, so at least one of these sources has it.
-//! The module `durability` applies the same rule to larger losses. If a bucket has no other owner,
-//! its gaps stay open until an operator accepts the loss.
+//! A key counts as lost while a gap prevents this node from reading it. This node takes part in no
+//! quorum for a lost key, so the local copy does not change during the refill. Each key is copied
+//! from N-W+1 other owners (the sources), where N is the number of replicas and W the write quorum.
+//! An acknowledged write is missing from at most N-W owners, so at least one of these sources has
+//! it. The module `durability` applies the same rule to larger losses. If a bucket has no other
+//! owner, its gaps stay open until an operator accepts the loss.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -192,9 +192,9 @@ impl GapRefill<'_> {
             .map(|key| key.as_ref().map(WireKey::from));
 
         loop {
-            // Claim that the local range is empty, by sending checksum zero. The source responds
-            // with `Received` if its range is empty too. Otherwise it sends a page of digests (keys
-            // with their content hashes).
+            // To get a listing, ask for a comparison with checksum zero, which stands for an empty
+            // range. The source responds with `Received` if its range is empty too. Otherwise it
+            // sends a page of digests (keys with their content hashes).
             let range = Box::new(RangeChecksum {
                 scope: scope.clone(),
                 after_key: after.take(),
@@ -226,8 +226,9 @@ impl GapRefill<'_> {
         }
     }
 
-    /// Checks the objects that are still stored in the gap's key range, because the sources may not
-    /// have listed them. A lost key whose object matches no source's copy is replaced or removed.
+    /// Checks the local objects that remain in the gap's key range. `copy_keys_from` sees only the
+    /// keys that a source lists, and misses keys that exist only on this node. If a lost key's
+    /// object matches no source's copy, it is replaced or removed.
     async fn replace_unlisted_objects(&self) -> Result<Option<()>, NodeError> {
         let [mut cursor, upper_bound] = self.gap.listing_bounds();
         while upper_bound.is_none() || cursor < upper_bound {

@@ -21,8 +21,8 @@ use ringfort_store::partition::skip_damaged;
 /// The retry delay after a partial delivery. An immediate retry would most likely fail again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The outcome of one merge request, which sends objects for the receiver to merge with its copies.
-/// The request covers a prefix of the given keys: as many as fit into one request.
+/// The outcome of `Handoff::send_keys`, which sends objects for the receiver to merge with its
+/// copies. It covers only the leading keys that fit into one request.
 pub(crate) struct SendOutcome {
     /// One flag per covered key. True if the receiver has merged the key, or if there was nothing
     /// to send.
@@ -135,10 +135,10 @@ impl Handoff {
                 continue;
             }
 
-            // Read `purge_floor` before the object. The floor rises with each tombstone purge, so
-            // the receiver can refuse an object that was read before a purge. Read `is_durable`
-            // before the object too. If it is false, the missed write may not be durable on this
-            // node yet, so the hint is kept for another delivery.
+            // Read both values before the object. `purge_floor` rises with each tombstone purge,
+            // and lets the receiver refuse an object that was read before a purge. If `is_durable`
+            // is false, the object read below may still lack the missed write, so the hint is kept
+            // for another delivery.
             let purge_floor = self.store.purge_floor(key.partition());
             let is_durable = self.store.is_durable(key);
 

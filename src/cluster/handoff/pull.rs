@@ -404,8 +404,8 @@ impl PartitionTransfer {
         }
     }
 
-    /// Sends a request to a source. Fails at once if the source has recently been unresponsive.
-    /// Without this shortcut, the pull of every partition would wait for its own timeout.
+    /// Sends a request to a source. Fails at once if the source has recently been unresponsive,
+    /// which saves each partition's pull from waiting for its own timeout.
     pub(super) async fn send_request(
         &self,
         source: NodeId,
@@ -494,9 +494,9 @@ impl PartitionTransfer {
                 .filter(|key| key.partition() == self.partition)?;
             let view = self.handoff.control.view();
 
-            // While the response was in flight, the bucket may have been removed, or this node may
-            // have stopped owning the key. Skip such an object. The cleanup of such keys may
-            // already have run, so nothing would ever remove the object if it were stored now.
+            // Skip the object if its bucket was removed, or this node stopped owning its key, while
+            // the response was in flight. The cleanup of such keys may already have run, so an
+            // object stored now would never be removed.
             if let Some(bucket) = view.bucket_info(key.bucket())
                 && !super::may_drop_key(&view, self.handoff.cluster.identity.node, &key)
             {

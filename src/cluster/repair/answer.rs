@@ -51,8 +51,8 @@ impl DigestPage {
         })
     }
 
-    /// Builds the response. The peer resumes after the response's last key, so the cursor is always
-    /// sent as the last digest. This holds even if the cursor is outside the scanned Merkle leaves.
+    /// Builds the response. The peer resumes the scan after the response's last key. So the cursor
+    /// is sent as the last digest, even if its key is outside the requested Merkle leaves.
     fn into_response(self) -> Response {
         let unlisted_cursor = match &self.cursor {
             Some(cursor) if self.digests.last() != Some(cursor) => Some(cursor),
@@ -238,9 +238,9 @@ impl Repair {
         });
 
         // Include the buckets that the peer is about to own, not only those that both nodes own
-        // now. Besides anti-entropy, the peer uses this request to recover key ranges that disk
-        // damage has destroyed. If a bucket were left out, the peer would conclude that its
-        // destroyed range held no keys of that bucket.
+        // now. The reason is that the peer also sends this request to recover a key range that disk
+        // damage has destroyed. If a bucket were omitted, the peer would conclude that the bucket
+        // has no keys in that range.
         let (local_node, assignment) = (self.cluster.identity.node, view.assignment(partition));
         let is_sent_to_peer = |bucket_id: &BucketId| {
             view.bucket_info(*bucket_id)

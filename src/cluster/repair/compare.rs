@@ -341,8 +341,8 @@ impl Comparison {
         Some(changed_count)
     }
 
-    /// Sends the peer the objects that still differ, and returns their number. `keys` pairs each
-    /// key with the peer's fingerprint.
+    /// Sends the peer the objects that still differ, and returns how many were sent. `keys` pairs
+    /// each key with the peer's fingerprint.
     async fn push_keys(&self, keys: &[(IndexKey, Option<u64>)]) -> Option<usize> {
         let repair = &self.repair;
         let counters = &self.repair.counters;

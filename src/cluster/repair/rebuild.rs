@@ -64,10 +64,10 @@ impl MissingFilesRecovery {
         }
     }
 
-    /// Restarts this node, or returns the reason why it cannot restart yet. The node is eligible
-    /// for a restart while the cluster can spare it and its configuration is valid.
-    /// `eligible_since` records when it became eligible. Before the restart, each peer must also
-    /// pass a disk check that began after that time.
+    /// Restarts this node, or returns the reason why it cannot restart yet. First, the node must be
+    /// eligible: the cluster can spare it, and its configuration is valid. Second, each peer must
+    /// pass a disk check that began after the node became eligible. `eligible_since` keeps that
+    /// time between calls.
     async fn try_restart(
         &self,
         eligible_since: &mut Option<Instant>,
@@ -92,8 +92,8 @@ impl MissingFilesRecovery {
     }
 
     /// Fails unless all peers have found their disks intact, in checks that began after
-    /// `earliest_check_at`. The refill must be able to read all of a peer's data. The peer's daily
-    /// disk check (scrub) is not enough, because damage may have occurred since.
+    /// `earliest_check_at`. The refill depends on the peers' data being readable. A peer's last
+    /// daily disk check (scrub) does not prove that, because damage may have occurred since.
     async fn check_peer_disks(&self, earliest_check_at: Instant) -> Result<(), RestartBlocker> {
         let request = DiagnosisQuery::TablesIntact {
             max_age_ms: time::millis(earliest_check_at.elapsed()),
@@ -117,8 +117,8 @@ impl MissingFilesRecovery {
             return Err(RestartBlocker::StillNeeded);
         }
 
-        // A refill would wait for an owner that is down or has lost files, and this node would
-        // serve nothing meanwhile.
+        // All other owners must be healthy. If one is down or has lost files, the refill would wait
+        // for it, and this node would serve nothing meanwhile.
         let state = self.control.state();
         let serving_nodes = self.cluster.serving_nodes();
         let is_healthy =

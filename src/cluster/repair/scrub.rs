@@ -1,7 +1,7 @@
 //! Schedules the scrub (`store::partition::summaries::scrub`), which reads all stored data to find
 //! disk damage. The scrub checks all partitions in a daily pass. Two urgent jobs take priority over
 //! that pass: determining the extent of new gaps (destroyed key ranges), and rebuilding missing
-//! Merkle trees (the store's `summaries`).
+//! Merkle trees, which are part of the store's `summaries`.
 //!
 //! On a running node, only the scrub replaces a damaged table (a file of the LSM tree). A read or
 //! compaction that finds damage merely triggers a check of the files.
@@ -348,9 +348,9 @@ impl Scrubber {
         }
 
         match self.salvage(damaged_tables.clone()).await {
-            // The salvage (the rewrite of damaged tables) opens all tables, and has found damage in
-            // one that is not in `damaged_tables`. Search all partitions for damaged tables, and
-            // try again.
+            // The salvage (rewrite) failed on another damaged table, which is not in
+            // `damaged_tables`. That can happen because a salvage opens all tables. Search all
+            // partitions for damaged tables, and try again.
             Err(NodeError::Corrupt { .. }) => self.passed_checks.lock().clear(),
             salvage_result => return salvage_result,
         }
@@ -371,8 +371,8 @@ impl Scrubber {
         priority: Priority,
         damaged_tables: &mut BTreeSet<u64>,
     ) -> Result<(), NodeError> {
-        // If an earlier scrub could not read the partition, recheck even the tables that passed in
-        // this pass. The damage may have occurred since.
+        // If an earlier scrub could not read the partition, ignore `passed_checks`. A table may
+        // have been damaged after it passed its check.
         let has_failed_scan = self.failed_partitions.lock().contains_key(&partition);
         let mut result = Ok(());
 

@@ -98,9 +98,9 @@ enum PurgeResponse {
 }
 
 impl Repair {
-    /// Whether this node may start a purge now: it is the first owner, and all members are up. A
-    /// node that has only just started purges nothing, because it cannot tell yet which tombstones
-    /// are still needed to deduplicate retried writes.
+    /// Whether this node may start a purge now: it is the first owner, the partition is purgeable,
+    /// and all members are up. A node that has only just started purges nothing, because it cannot
+    /// tell yet which tombstones are still needed to deduplicate retried writes.
     fn may_start_purge(&self, view: &View, partition: PartitionId) -> bool {
         view.assignment(partition).current.owners.first() == Some(&self.cluster.identity.node)
             && !op_expiry_clock().has_just_started
@@ -386,7 +386,8 @@ impl Repair {
 
         if !page.tombstones.is_empty() {
             // A tombstone must stay until the linked cluster (a second site) has received it. Look
-            // up the unsent keys only now. An earlier lookup could miss a newly written tombstone.
+            // up the unsent keys after reading the tombstones, or a newly written one could be
+            // missed.
             let unsent_keys = (self.find_unsent_tombstones)(start_row.key.partition());
             page.tombstones
                 .retain(|(key, _)| !unsent_keys.contains(key));
@@ -396,8 +397,8 @@ impl Repair {
 
     /// Durably raises a partition's purge floor and its highest purged timestamp. Returns whether
     /// that succeeded. The purge floor is a counter that rises with each purge. Every object sent
-    /// between nodes carries its sender's floor, so a lower floor reveals a copy that was read
-    /// before this purge.
+    /// between nodes carries its sender's floor. If that floor is lower than the receiver's, the
+    /// object was read before a purge.
     async fn persist_purge_floor(
         &self,
         partition: PartitionId,
@@ -506,7 +507,7 @@ impl Repair {
         agreement_flags.resize(tombstones.len(), false);
 
         // A tombstone must stay until the linked cluster (a second site) has received it. Look up
-        // the unsent keys only now. An earlier lookup could miss a newly written tombstone.
+        // the unsent keys after reading the tombstones, or a newly written one could be missed.
         let unsent_keys = (self.find_unsent_tombstones)(partition);
         let agreement_flags = tombstones
             .iter()

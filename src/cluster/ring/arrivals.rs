@@ -32,8 +32,8 @@ impl RingView {
     }
 
     /// The number of partitions whose data is missing on one of their first three owners. Three is
-    /// the default replica count, so a bucket with another count can still be moving data when the
-    /// result is 0. Callers then fall back to counting transfers or partitions in transition.
+    /// only the default replica count. If the result is 0, a bucket with another count can still be
+    /// moving data, so callers fall back to counting transfers or partitions in transition.
     fn partitions_missing_a_copy(&self) -> usize {
         let partitions = self.partitions.iter();
         partitions

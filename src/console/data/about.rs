@@ -43,8 +43,8 @@ struct AboutPage {
     promise: Guarantees,
     /// The column names from the bucket's last CSV import.
     columns: Vec<String>,
-    /// The strongly consistent fields of a map bucket. In fields that are not listed here,
-    /// concurrent writes are merged.
+    /// The strongly consistent fields of a map bucket. Concurrent writes to all other fields are
+    /// merged.
     strong_fields: Vec<String>,
     partition_by: PartitionBy,
     success_message: &'static str,

@@ -125,8 +125,8 @@ impl Condition {
     }
 
     /// Compares each value of the column with the condition's text, and returns whether `accepts`
-    /// is true for any result. As in an index, a column can have several values: one per concurrent
-    /// value (sibling) of the key, and one per element of a JSON array.
+    /// is true for any result. A column has several values if it holds a JSON array, or if the key
+    /// has siblings (concurrent values). Indexes treat columns in the same way.
     fn any_value_matches(&self, object: &Object, accepts: fn(Ordering) -> bool) -> bool {
         let now_ms = WallTime::now().as_millis();
         let matches = |json: &str| self.compare(json).is_some_and(accepts);

@@ -193,8 +193,8 @@ impl Editor {
     }
 
     /// Returns the write that the form requests and its time to live, or `None` if the user changed
-    /// nothing. A form cannot show every value and expiry time exactly, so unchanged parts are
-    /// taken from the stored value.
+    /// nothing. A form cannot show every value and expiry time exactly. So if the user changed only
+    /// the content or only the expiry, the other is taken from the stored value.
     fn write_if_changed(
         &self,
         target: &EditedKey,
@@ -548,8 +548,8 @@ pub async fn delete(
     }
 }
 
-/// Deletes one of several keys that the user has selected, if the key is unchanged. `seen_etag` is
-/// the ETag of the values that the user saw. Succeeds if the key is already deleted.
+/// Deletes one key of a multi-key selection, if its ETag is still `seen_etag` (the ETag of the
+/// values that the user saw). Succeeds if the key is already deleted.
 pub(super) async fn delete_if_unchanged(
     node: &Node,
     context: &RequestContext,
@@ -608,9 +608,9 @@ impl EditedKey {
         page::redirect_with_success(&self.url(), message_key)
     }
 
-    /// Shows `problem` beside the key's current values. Sets the editor's `base` to the current
-    /// version, so that saving again after a conflict overwrites those values. If the key cannot be
-    /// read, shows `problem` without the values.
+    /// Shows `problem` beside the key's current values. The user has then seen those values, so the
+    /// editor's `base` becomes the current version, and saving again overwrites them. If the key
+    /// cannot be read, shows `problem` without the values.
     async fn show_refusal(
         &self,
         node: &Node,

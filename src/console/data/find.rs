@@ -159,8 +159,8 @@ impl TextSearch {
         let Ok(value) = serde_json::from_str(json) else {
             return self.is_in_text(json);
         };
-        // Search the raw JSON only if the search text has JSON syntax. In raw JSON, an ordinary
-        // word would wrongly match member names.
+        // Also search the raw JSON, but only if the search text has JSON syntax. An ordinary word
+        // would wrongly match the member names in the raw JSON.
         self.is_in_value(&value) || (self.has_json_syntax && self.phrase.is_in(json))
     }
 
@@ -240,8 +240,8 @@ impl ValueSearch<'_> {
                 .query(self.bucket, &self.index_query(name.clone(), of_type, limit))
                 .await
             {
-                // The index has no match. A text index matches only case-sensitive prefixes, so
-                // fall back to a scan, which may still find the text.
+                // A text index matches only case-sensitive prefixes. If it has no match, fall back
+                // to a scan, which may still find the text.
                 Ok(page)
                     if self.after.is_none() && page.rows.is_empty() && of_type == Type::Text => {}
                 Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_))
@@ -286,9 +286,9 @@ impl ValueSearch<'_> {
             .all(|condition| condition.is_met_by(object))
     }
 
-    /// Keeps the index matches that meet `self.conditions`. Reads more matches until the page is
-    /// three quarters full, or reaches its size or time limit. Filling the page completely would
-    /// take many queries for the last few rows.
+    /// Filters the index matches by `self.conditions`. Fetches more matches until the page is three
+    /// quarters full, or reaches its size or time limit. Each query asks only for the number of
+    /// rows still missing, so filling the page completely would take many small queries.
     async fn filter_index_matches(
         &self,
         node: &Node,

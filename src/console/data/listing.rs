@@ -18,8 +18,8 @@ use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::error::NodeError;
 
-/// A newest-first search first runs a trial search (a probe) with this row limit. The probe shows
-/// whether the full search can use an index.
+/// The row limit of the trial search that precedes a newest-first search. The trial shows whether
+/// the full search can use an index.
 const PROBE_ROWS: usize = 16;
 /// The bookkeeping fields that Ringfort stores with each stateful object of the deployed app. The
 /// table hides them, because their columns would push the app's fields off the screen.
@@ -205,9 +205,9 @@ impl ListOptions<'_> {
             {
                 return Ok(self.format_total(scope, &KeyScan::default()));
             }
-            // Stop counting at twice the estimated key count, in case the estimate is far too low.
-            // For example, it is 0 just after a restart. A large bucket is then mistaken for a
-            // small one, and counting its keys would delay the page.
+            // The bucket seems small, but its estimated key count may be far too low. For example,
+            // the estimate is 0 just after a restart. Counting a large bucket would delay the page,
+            // so stop at twice the estimate.
             KeyScope::Prefix([]) => KeyScanBudget {
                 keys_max: KeyScanBudget::FOR_COUNTING
                     .keys_max
@@ -274,8 +274,8 @@ impl ListOptions<'_> {
         })
     }
 
-    /// Searches the values. If `is_key_prefix` is true, the user's text is a key prefix instead,
-    /// and only `self.conditions` test the values.
+    /// Searches the values for the user's text. If `is_key_prefix` is true, the text selects keys
+    /// by prefix instead, and the values are tested only against `self.conditions`.
     async fn search(&self, is_key_prefix: bool) -> Result<Listing, Problem> {
         let path = if ["", find::ANY_COLUMN].contains(&self.column) {
             None

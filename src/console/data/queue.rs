@@ -38,8 +38,8 @@ pub const CHANGE_JOBS_PATH: &str = "/data/{bucket}/jobs";
 /// plus the form's other fields.
 pub const FORM_BYTES_MAX: usize = 8 * JOB_BYTES_MAX;
 
-/// The target number of jobs per page. A listing returns whole groups, so it can exceed this
-/// target. In that case, the listing is requested again with fewer groups.
+/// The target number of jobs per page. The listing's limit counts groups, not jobs. If a listing
+/// has more jobs than this, it is requested again with fewer groups.
 const PAGE_JOBS_TARGET: usize = 40;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -153,9 +153,9 @@ pub async fn show(
     if list_kind == ListKind::Group && query.text("find")?.is_some() {
         page.current_url = format!("{url}?group={}", show::escaped(group));
     }
-    // Record in the URL which list is shown. By default, the page lists the dead jobs if there are
-    // any, and the waiting jobs if not. A live refresh could therefore switch lists just as the
-    // user is about to click a button.
+    // Add the shown list to the URL that live refreshes use. Without `show`, the page lists the
+    // dead jobs if there are any, and the waiting jobs if not. A refresh could then switch lists
+    // just as the user is about to click a button.
     if list_kind != ListKind::Group && query.text("show")?.is_none() {
         page.current_url = format!("{list_url}&{}", uri.query().unwrap_or_default())
             .trim_end_matches('&')

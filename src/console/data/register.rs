@@ -1,7 +1,7 @@
-//! The pages of a register bucket. A register is a set of locks, each identified by an id. Only a
-//! lock's holder may save state under its id. A save by a former holder is refused, but its content
-//! (a refused state) is retained for comparison. One page lists the ids with their holders. The
-//! other page shows one id's current state beside its refused states.
+//! The two pages of a register bucket. A register is a set of locks, each identified by an id. Only
+//! a lock's holder may save state under that id. If a former holder tries to save, its data is kept
+//! separately as a *refused state*. One page lists the ids with their holders. The other compares
+//! one id's current state with its refused states.
 
 use askama::Template;
 use axum::extract::State;

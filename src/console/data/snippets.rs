@@ -2,9 +2,9 @@
 //! key, and run without editing.
 //!
 //! The bucket and the key are percent-encoded, so they need no escaping in any language. The
-//! programs read the API token from the environment, so that it is never stored in a file. If the
-//! key's URL is very long, they read it from the environment too, so that the page contains that
-//! URL only once.
+//! programs read the API token from the environment, so that it is never stored in a file. A very
+//! long key URL is read from the environment too, so that the page need not repeat it in every
+//! program.
 
 use crate::data;
 
@@ -87,8 +87,8 @@ impl KeyUrl {
             host_and_port,
         } = self;
         let program = if self.is_short() {
-            // Replace `PLACEHOLDER_PATH` before inserting the real URL. The real URL may itself
-            // contain that path, and must not be rewritten.
+            // Replace `PLACEHOLDER_PATH` first, and insert the real URL afterwards. In the opposite
+            // order, a real URL that contains `PLACEHOLDER_PATH` would be rewritten too.
             let text_between_urls: Vec<_> = program
                 .split(PLACEHOLDER_URL)
                 .map(|text| text.replace(PLACEHOLDER_PATH, path))

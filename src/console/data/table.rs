@@ -39,7 +39,7 @@ const CELL_MARKUP_BYTES: usize = 21;
 #[derive(Clone, Default)]
 pub struct Cell {
     pub text: String,
-    /// Whether the text is a description such as `binary`, instead of the value itself.
+    /// Whether the text is a placeholder, such as `binary`, instead of the value itself.
     pub is_remark: bool,
     is_number: bool,
 }
@@ -66,7 +66,7 @@ pub struct Heading {
     pub column: Column,
     pub text: String,
     /// Whether the column is numeric: at least one cell is a number, and every other cell is empty
-    /// or a remark.
+    /// or a placeholder.
     pub has_numbers: bool,
 }
 
@@ -157,7 +157,8 @@ impl TableEntry {
         entry
     }
 
-    /// Returns an entry that shows a remark, such as `cannot be read now`, in place of its value.
+    /// Returns an entry that shows a placeholder, such as `cannot be read now`, in place of its
+    /// value.
     pub fn with_remark(listed: ListedKey, remark: &str) -> Self {
         Self {
             listed,

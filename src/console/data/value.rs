@@ -346,7 +346,7 @@ struct ValueRenderer<'a> {
 /// Each value has three URLs: edit, download and inline image.
 const URLS_PER_VALUE: usize = 3;
 
-/// Returns how many values fit on a page, at least one. Their markup may take two fifths of
+/// Returns how many values fit on a page, at least one. Their markup is limited to two fifths of
 /// `budget_bytes`.
 fn values_per_page(budget_bytes: usize, url: &str) -> usize {
     (budget_bytes * 2 / 5 / (VALUE_MARKUP_BYTES + URLS_PER_VALUE * url.len())).max(1)

@@ -64,9 +64,8 @@ struct PartitionRow {
     /// entry is the owner's name and the age of the difference in seconds.
     differing_owners: Vec<(String, u64)>,
     key_count: u64,
-    /// The seconds since the local copy last matched another owner's copy, taking the maximum over
-    /// all other owners. `None` if there is no other owner, or if some owner's copy has never
-    /// matched.
+    /// The longest time, in seconds, since the copy of any other owner last matched the local copy.
+    /// `None` if there is no other owner, or if some owner's copy has never matched.
     last_match_age_s: Option<u64>,
 }
 

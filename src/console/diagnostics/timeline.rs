@@ -188,8 +188,8 @@ impl TimelineView {
 }
 
 /// Removes the entries of alarms that were caused by another alarm, so that a machine failure takes
-/// only one row. An entry is removed only if the causing alarm has an entry of the same kind
-/// (raised or cleared) at about the same time.
+/// only one row. An entry is removed only if the alarm and its cause were both raised, or both
+/// cleared, at about the same time.
 pub fn drop_consequent_alarms(entries: &mut Vec<EntryView>) {
     let parse_alarm = |entry: &EntryView| {
         Some((
@@ -294,9 +294,9 @@ pub fn entry_prose(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
-/// Shortens a search text that was copied from a table cell to the cell's first entry. A cell can
-/// show two entries: an event and, after "Because:", its cause. A search for the whole cell would
-/// match neither entry.
+/// Returns the first entry's text from a search text that may have been copied from a table cell. A
+/// cell can show two entries: an event and, after "Because:", its cause. A search for the whole
+/// cell would match neither entry.
 fn first_entry_text(cell_text: &str) -> &str {
     let mut entry_texts = cell_text.split("Because:");
     entry_texts

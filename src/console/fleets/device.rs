@@ -36,8 +36,8 @@ use ringfort_runtime::join::join_all;
 
 const FLEET_PARAM: Param = Param::from_pattern("/fleets/{name}");
 
-/// The maximum number of rows per part, in each list of values, jobs or departures. A departure
-/// records that the device went offline. A link leads to the rest.
+/// The maximum number of values, jobs or departures (records of the device going offline) that are
+/// listed for one part. A link leads to the rest.
 const ROWS_MAX: usize = 10;
 /// The maximum total size of the value tables of all parts.
 const VALUE_TABLES_BYTES_MAX: usize = 48 * 1024;

@@ -49,8 +49,8 @@ pub struct Sighting {
     /// When the presence id came online. For a departed id, when it went offline.
     pub at: String,
     /// The time to live of the presence record. A record expires unless a report renews it, so the
-    /// last report is at most this old. The page shows this upper bound, because only the machine
-    /// that holds the record knows the report's exact age.
+    /// last report is at most this old. The page shows this bound instead of the report's exact
+    /// age, which only the machine that holds the record knows.
     pub ttl: String,
 }
 

@@ -147,8 +147,8 @@ impl PageForm {
         missing_count == 0 || 2 * missing_count < submitted_names.len()
     }
 
-    /// Scores how well the form matches a submission. A submitted control scores 1. A missing
-    /// control scores -1 if browsers always submit that kind of control, and 0 otherwise.
+    /// Scores how well the form matches a submission. Each submitted control adds 1. A control that
+    /// was not submitted subtracts 1, but only if browsers always submit that kind of control.
     fn match_score(&self, submitted: &Form) -> i32 {
         let control_score = |control: &Control| match control.kind {
             _ if submitted.has(&control.name) => 1,

@@ -1,10 +1,8 @@
-//! Uses locks to run the submissions of each form one at a time, and recognises a form that is
-//! submitted twice.
+//! Serializes the submissions of each form with a lock, and detects duplicate submissions.
 //!
-//! The locks work only within this machine. Edits of the cluster's metadata are also ordered across
-//! machines, by the Raft group that stores the metadata. Some data has no conditional write, such
-//! as a value in a last-write-wins bucket. For that data, the locks are the only protection against
-//! concurrent edits.
+//! The locks cover only this machine. Across machines, the Raft group orders the edits of the
+//! cluster's metadata. Data without conditional writes, such as a value in a last-write-wins
+//! bucket, is protected against concurrent edits only by these locks.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};

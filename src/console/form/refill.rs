@@ -146,9 +146,9 @@ fn is_url_with_password(submitted_value: &str) -> bool {
 
 /// Empties a control that held a secret.
 fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
-    // If another field caused the refusal, mark this control as `required`, so that the user does
-    // not forget to enter the secret again. If the secret itself may be the cause, do not mark the
-    // control: omitting the secret may be the correction.
+    // If another field caused the refusal, mark this control as `required`, so that the user
+    // remembers to enter the secret again. Otherwise the secret itself may be the cause, and the
+    // user must be able to leave it empty.
     let is_other_field_at_fault = problem.field.as_deref().is_some_and(|field| field != name);
     if is_other_field_at_fault {
         control.toggle_attr("required", true);
@@ -159,8 +159,8 @@ fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
 }
 
 /// Finds the control that caused the problem. This is normally the visible field that the problem
-/// names. If there is no such field and the problem reports invalid input, guesses: the form's only
-/// visible control or, among several, the last file input.
+/// names. If there is no such field and the problem reports invalid input, falls back to the form's
+/// only visible control. If the form has several, falls back to its last file input.
 fn offending_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
     let visible_controls: Vec<_> = form
         .controls
@@ -219,8 +219,8 @@ fn mark_invalid(
     let container = ancestors_in_form
         .find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
     match container {
-        // Insert the reason at the start of a fieldset. The browser scrolls to the first control,
-        // which has the focus, so the fieldset's end may be off the screen.
+        // In a fieldset, insert the reason at the start. The browser scrolls to the focused first
+        // control, so a reason at the end could be off the screen.
         Some(container) if document[container].name == "fieldset" => {
             document.prepend(container, reason_html(problem, ""))
         }

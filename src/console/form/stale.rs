@@ -2,8 +2,9 @@
 //! shown. Submitting such a form would undo that change.
 //!
 //! A form with the HTML attribute `data-edit` gets a hidden field that lists a digest of each
-//! displayed value. On submission, the form's page is rendered again. If a newly rendered value's
-//! digest is not in the submitted list, the stored value has changed.
+//! displayed value. On submission, the form's page is rendered again, and the digests are
+//! recomputed. A digest that is missing from the submitted list shows that the stored value has
+//! changed.
 //!
 //! Another change can still arrive between this check and the write. To detect that conflict, edits
 //! of the cluster's metadata are conditional writes, which the Raft group checks: see
@@ -50,8 +51,8 @@ pub fn version_field(name: &str, tag: &str) -> Safe<String> {
     ))
 }
 
-/// Fails if a field's stored value has changed since the form was shown, and differs from the
-/// submitted value. `document` is the freshly rendered page.
+/// Fails if somebody has changed a field's stored value since the form was shown, unless the new
+/// value equals the submitted one. `document` is the freshly rendered page.
 pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
     // Report the most informative conflict first. The identity field comes first, because a
     // recreated resource explains all other differences. The secrets field comes last, because it

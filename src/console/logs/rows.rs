@@ -44,7 +44,7 @@ pub(super) enum RepeatMode {
     List,
 }
 
-/// Keeps only one line (the first) per audit entry and per crash report. Duplicates occur because
+/// Keeps only the first line about each audit entry and each crash report. Duplicates occur because
 /// every machine that stores the entry or report also logs it.
 pub(super) fn remove_duplicates(lines: &mut Vec<LineView>) {
     let mut seen_audit_seqs = BTreeSet::new();

@@ -43,7 +43,8 @@ pub const UNDRAIN_PATH: &str = "/members/{id}/undrain";
 pub const LEAVE_PATH: &str = "/members/{id}/leave";
 /// The action that removes a permanently lost machine without transferring its partitions.
 pub const REMOVE_PATH: &str = "/members/{id}/remove";
-/// The action that transfers the machine's partitions to a machine that owns none yet.
+/// The action that transfers the machine's partitions to a replacement machine. The replacement
+/// must not own any partitions yet.
 pub const REPLACE_PATH: &str = "/members/{id}/replace";
 /// The action that creates an invite for a new machine, which will replace the displayed machine.
 pub const INVITE_REPLACEMENT_PATH: &str = "/members/{id}/invite";
@@ -111,8 +112,8 @@ struct MemberDetails {
     serving_indicator: StatusIndicator,
     explanation: String,
     drain: Option<DrainView>,
-    /// Text that states whether the machine is a voter in the Raft group, which stores the
-    /// cluster's metadata.
+    /// Text that states whether the machine is a Raft voter. Raft replicates the cluster's
+    /// metadata.
     voter_note: String,
     owned_partition_count: usize,
     /// The number of partitions whose ownership is moving to the machine.

@@ -254,7 +254,7 @@ fn next_links_list_each_machine_once_and_previous_links_retrace_the_pages() {
         ),
         None
     );
-    // A page past the end has no rows, and only a link back.
+    // A page past the end has no rows. It links to the previous page, but not to a next page.
     let html = render_page(rows(60), filter_from_url("/members?after=60"));
     assert!(shown_ids(&html).is_empty());
     assert!(link_url(&html, "next").is_none());

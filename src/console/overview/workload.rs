@@ -1,6 +1,6 @@
-//! The overview page's statistics: requests, the deployed app's calls, and the backlog of queues
-//! and sinks. (A sink delivers data changes to a consumer.) All statistics come from the time
-//! series in `ringfort_observe::outcomes`.
+//! The overview page's statistics: client requests, calls of the deployed app, and the backlog of
+//! job queues and sinks (outgoing change feeds). All statistics come from the time series in
+//! `ringfort_observe::outcomes`.
 
 use crate::chart::Unit;
 use crate::curves::{
@@ -30,8 +30,8 @@ pub struct Workload {
     pub traffic_by_kind: TrafficTable,
 }
 
-/// Returns the kind of client request that a series counts, such as "Reads". Each kind is one chart
-/// line. Returns `None` if the series does not count client requests.
+/// Returns the kind of client request that a series counts, such as "Reads", or `None` if the
+/// series does not count client requests. The chart has one line per kind.
 fn kind_of_request(series: &Series) -> Option<&'static str> {
     series
         .is_client_request()
@@ -88,8 +88,9 @@ impl Workload {
         }
         traffic_rows.retain(|row| row.total.calls > 0.0);
 
-        // Count the app's client requests and its background runs. A refused request never reaches
-        // the app's handler, so counting the handler's runs would miss it.
+        // The app's total is its client requests plus its background runs. Requests are counted
+        // rather than runs of the app's handler, because a refused request never reaches the
+        // handler.
         let belongs_to_app =
             |series: &Series| kind_of_request(series) == Some("App") || is_background_run(series);
         let app = node

@@ -235,9 +235,9 @@ fn start_degrees(position: usize) -> String {
 }
 
 /// Builds a `stroke-dasharray` with one dash for each run of consecutive positions. The result
-/// alternates dash and gap lengths, and ends with a gap: SVG would repeat a list of odd length with
-/// dashes and gaps swapped. The lengths add up to 256, so the pattern covers the circle exactly
-/// once. `positions` must be sorted.
+/// alternates dash and gap lengths. It always ends with a gap, because SVG would repeat a list of
+/// odd length with dashes and gaps swapped. The lengths add up to 256, so the pattern covers the
+/// circle exactly once. `positions` must be sorted.
 fn dash_array(positions: &[usize]) -> String {
     let mut text = String::new();
     let mut previous_end = 0;

@@ -43,8 +43,8 @@ pub(super) struct BackupsPage {
     /// Whether the cluster has a recent backup.
     coverage: CoverageView,
     has_restore_result: bool,
-    /// Set if this cluster was restored from another cluster's backup. It is cleared when an admin
-    /// promotes this cluster to replace the original one.
+    /// Set while this cluster is a copy that was restored from another cluster's backup. Cleared
+    /// when an admin promotes the copy to replace the original cluster.
     restored_copy: Option<RestoredCopy>,
 }
 

@@ -376,8 +376,8 @@ const SETTING_LABELS: [(&str, &str, &str); 57] = [
     ),
 ];
 
-/// Returns the label and the hint of a setting. Some settings can be changed only by the machine's
-/// owner, on the command line. For those, the hint is the value's syntax, such as `HOST:PORT`.
+/// Returns the label and the hint of a setting. If only the machine's owner may change the setting,
+/// on the command line, the hint is just the value's syntax, such as `HOST:PORT`.
 pub fn field(key: &str) -> (&'static str, &'static str) {
     SETTING_LABELS
         .iter()

@@ -31,8 +31,8 @@ use ringfort_runtime::settings::shared::SettingView;
 const GROUP_PARAM: Param = Param::from_pattern(SAVE_PATH);
 
 pub const SAVE_PATH: &str = "/settings/shared/{group}";
-/// The size limit of a submitted settings form. One long value can take 3 × `VALUE_BYTES_MAX` after
-/// percent-encoding. The remaining quarter is for the form's short values.
+/// The size limit of a submitted settings form. Percent-encoding can triple one long value to 3 ×
+/// `VALUE_BYTES_MAX`. The rest is for the form's short values.
 pub const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// The settings forms that appear on one page.
@@ -120,8 +120,8 @@ impl SettingsForms {
             .collect()
     }
 
-    /// Whether a group's form starts expanded. The form must be the only one on its page. In
-    /// addition, either all its settings must be unset, or a test must have just failed.
+    /// Whether a group's form starts expanded. It does if it is the page's only form, and either
+    /// none of its settings is set or a test has just failed.
     fn is_form_open(&self, group: &GroupLabel) -> bool {
         let is_unset = self
             .settings_in_group(group)
@@ -142,8 +142,7 @@ impl SettingsForms {
     }
 }
 
-/// Given the path to which a settings form posts (its `action`), returns the path of the page that
-/// contains the form.
+/// Returns the path of the page whose settings form posts to `action_path`.
 pub fn page_path_for_action(action_path: &str) -> Option<&'static str> {
     let group_name = action_path.strip_prefix(SAVE_PATH.trim_end_matches("{group}"))?;
     labels::GROUPS

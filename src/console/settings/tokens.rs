@@ -51,8 +51,8 @@ struct TokensPage {
     /// An example command that uses the new token.
     example_command: String,
     buckets: Vec<String>,
-    /// Warnings about the list of resources, such as buckets, to which the new token is limited.
-    /// Each warning names a resource that the token cannot access, although it is listed.
+    /// One warning for each resource, such as a bucket, that the new token is limited to but
+    /// currently cannot access.
     warnings: Vec<String>,
 }
 
@@ -150,9 +150,9 @@ fn parse_ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
     Ok(Some(ttl_ms))
 }
 
-/// Builds example shell commands for a new token, based on its first allowed resource. For a
-/// bucket, the commands write a key, and read it back if the token may read. If the token may not
-/// write, the only command lists keys.
+/// Builds example shell commands that use a new token on its first allowed resource. For a bucket,
+/// a token that may write gets a write command, followed by a read if it may also read. A read-only
+/// token gets a command that lists keys.
 fn example_commands(node: &Node, rights: &Rights) -> String {
     match rights.areas.first().map(Area::resource) {
         Some(AreaResource::Document(name)) => return format!("ringfort document get {name}"),

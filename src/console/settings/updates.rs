@@ -38,7 +38,7 @@ struct UpdatesPage {
     manual_steps: Vec<String>,
     may_upgrade: bool,
     success_message: &'static str,
-    /// The software vendor's requests and offers of new versions that await a decision.
+    /// The software vendor's requests and version offers that await an operator's decision.
     pending_vendor_decisions: PendingDecisions,
 }
 

@@ -71,8 +71,9 @@ fn unable_response(reason: impl ToString) -> Response {
 /// Whether `command` reports on a node other than the sender `from`. A node may report only on
 /// itself, for example its own addresses or data loss.
 ///
-/// An operator may act for any node. So this returns false for a report that is wrapped in an
-/// operator's command, except for `ClusterChange::ReportProgress`.
+/// An operator may act for any node, so a report is allowed if it is wrapped in an operator's
+/// command. The exception is `ClusterChange::ReportProgress`, which must always come from its own
+/// node.
 fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     if let Command::IfUnchanged { command, .. } = command {
         return is_report_for_another_node(command, from);
@@ -98,8 +99,8 @@ fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
 }
 
 impl Inner {
-    /// Checks a request and passes it to its handler. The order of the match arms matters: the arms
-    /// that refuse a request come before the arm that handles it.
+    /// Checks a request and passes it to its handler. The order of the match arms matters: an arm
+    /// that handles a request relies on the refusals in the arms before it.
     async fn dispatch(self: &std::sync::Arc<Self>, from: NodeId, frame: RequestFrame) -> Response {
         // Each disaster recovery increases the cluster's generation. A sender with a lower
         // generation has missed a recovery.
@@ -214,7 +215,7 @@ impl Inner {
     }
 
     /// Refuses a leader whose term the vote guard does not allow. While this node is catching up,
-    /// the response reports a higher vote, so that the leader steps down. `to_response` builds that
+    /// it makes the leader step down by reporting a higher vote. `to_response` wraps that vote in a
     /// response.
     fn refuse_leader(&self, to_response: fn(Ballot) -> Response) -> Response {
         self.fencing_ballot()

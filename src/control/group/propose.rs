@@ -230,7 +230,8 @@ impl Inner {
     /// leader's check and the commit. Every logged command has therefore met its condition.
     ///
     /// The repair of a damaged log relies on this guarantee. After a lost entry, the repair no
-    /// longer knows the exact state, so it cannot evaluate the conditions of later commands.
+    /// longer knows the exact state, so it cannot evaluate the conditions of later commands. It
+    /// drops those conditions, except for commands that create a resource.
     async fn lock_resource(
         &self,
         command: &Command,
@@ -247,8 +248,8 @@ impl Inner {
             let guard = timeout(time_left(deadline), lock.write()).await.ok()?;
 
             // Wait until the whole log is applied, so that the condition is evaluated on the latest
-            // state. An earlier command may have timed out and released the lock, but can still
-            // take effect.
+            // state. The lock alone is not enough: an earlier command may have timed out and
+            // released it, while its log entry can still take effect.
             let log_end_index = index_after(self.last_entry());
             let is_applied = self
                 .wait_until_applied(log_end_index, time_left(deadline))

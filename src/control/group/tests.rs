@@ -396,8 +396,8 @@ impl Cluster {
         eventually("a leader", || agreed_leader(&groups)).await
     }
 
-    /// Reconciles the membership until every running node in `nodes` sees the expected number of
-    /// voters and learners.
+    /// Reconciles the membership until every running node in `nodes` sees 3 voters (1 if `nodes`
+    /// has fewer than 3), and the other nodes as learners.
     async fn reconcile_members(&self, nodes: &[u64]) {
         let (members, live_nodes) = reconcile_arguments(nodes);
         let voter_count = if nodes.len() < 3 { 1 } else { 3 };

@@ -21,9 +21,9 @@ use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::election::ElectionAction;
 
 /// How often a follower sends `Request::LeaderContact`. The response has the leader's commit index
-/// and the time since a majority last confirmed the leader. To authorize an operator's request, the
-/// follower needs a response that is at most two seconds old. At this interval, the follower polls
-/// four times in those two seconds, so three responses in a row may be lost.
+/// and the time since a majority last confirmed the leader. The follower authorizes an operator's
+/// request only if its last response is at most two seconds old. It polls four times in that
+/// period, which tolerates three lost responses in a row.
 const LEADER_CONTACT_INTERVAL: Duration = Duration::from_millis(500);
 /// The tick interval of an idle node. A follower is idle if its election timer cannot expire before
 /// the next tick. A leader is idle if it is not waiting for its disk.
@@ -274,9 +274,9 @@ async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
         .unconfirmed
         .is_none_or(|(_, required_index)| required_index <= applied_end_index)
     {
-        // Confirm the previous contact, if any, because its entries are now applied. Only then
-        // store the new contact as unconfirmed. If every response overwrote the unconfirmed
-        // contact, a node that always lags slightly would never confirm one.
+        // The entries that the stored unconfirmed contact (if any) waited for are now applied.
+        // Confirm that contact, and store the new one. If every response replaced the stored
+        // contact, a node that always lags slightly would never confirm any.
         let previous_contact_at = contact
             .unconfirmed
             .map(|(previous_contact_at, _)| previous_contact_at);

@@ -43,8 +43,8 @@ impl Group {
         statuses.values().map(|status| status.term + 1).max()
     }
 
-    /// Returns the other voters, according to the peer with the newest log. Returns `None` if no
-    /// responding peer has a newer log than this node.
+    /// Returns the voters that the peer with the newest log lists, without this node. Returns
+    /// `None` if no responding peer has a newer log than this node.
     pub async fn voters_from_newer_peer(&self, timeout: Duration) -> Option<BTreeSet<NodeId>> {
         let (voters, statuses) = self.poll_voters(timeout).await;
         let has_newer_peer = statuses
@@ -104,9 +104,9 @@ impl Inner {
         }
     }
 
-    /// Returns a vote (ballot) that makes outdated leaders step down, or `None` unless this node is
-    /// catching up. The vote is in the safe term: the first term in which this node cannot have
-    /// voted before it lost its data.
+    /// While this node is catching up, returns a ballot that makes outdated leaders step down. The
+    /// ballot is a vote for this node in `safe_term`, the first term in which the node cannot have
+    /// voted before it lost its data. Returns `None` in any other state.
     ///
     /// The node reports this vote to any leader of an earlier term. Such a leader must be replaced,
     /// because this node may have cast a vote in that leader's term and forgotten it.

@@ -1,5 +1,5 @@
-//! Sends a large Raft request in fragments, a few at a time. The fragments of one request are
-//! called a transfer.
+//! Splits a large Raft request into fragments, sends them a few at a time, and reassembles them on
+//! the receiver. A transfer is the sending of all fragments of one request.
 //!
 //! An unfragmented request would occupy a slow link for seconds, and delay heartbeats and pings.
 //! The leader would then lose its leadership, and the connection would be considered dead.

@@ -35,9 +35,9 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_HEARTBEAT_INTERVAL;
 use ringfort_base::time;
 
-/// The timeout of an append is three round trips, clamped to these bounds. A heartbeat always uses
-/// the maximum, because heartbeats measure the round-trip time. If their timeout were based on a
-/// measurement that is too low, they would fail and never correct it.
+/// The timeout of an append is three round trips, clamped to these bounds. Heartbeats measure the
+/// round-trip time, and always use the maximum. Otherwise, after the link slows down, they would
+/// time out and never update the measurement.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// The minimum timeout for sending the leader's log summary, which the peer checks for diverged
@@ -87,8 +87,8 @@ impl RaftNetworkFactory<RaftTypes> for Network {
 }
 
 impl RaftClient {
-    /// Sends entries or a snapshot chunk. The peer must first verify that its log has not diverged
-    /// from this leader's.
+    /// Sends entries or a snapshot chunk. First sends this leader's log summary if needed, so that
+    /// the peer can verify that the two logs have not diverged.
     async fn replicate(
         &self,
         to: NodeId,

@@ -145,8 +145,8 @@ impl LogCache {
     /// Checks the log after a replay. Fails with `Corrupt` if entries are missing between the
     /// snapshot and the start of the log.
     ///
-    /// A log that ends before the snapshot's last entry is valid, and is left unchanged. openraft
-    /// purges it later, and that purge writes the `PurgeCheckpoint` record.
+    /// A log that ends before the snapshot's last entry is valid. Its entries are not purged here,
+    /// because openraft purges them later and thereby writes the `PurgeCheckpoint` record.
     pub fn finish_replay(&mut self) -> Result<(), JournalError> {
         if index_after(self.last_purged) > index_after(self.last_in_snapshot) {
             let last_purged_index = index_after(self.last_purged) - 1;

@@ -71,8 +71,8 @@ pub fn repair_member_if_damaged(
     Ok(Some((corruption, quarantine_dir)))
 }
 
-/// Returns the losses that a repair recorded in the last audit entry of `state`. Returns nothing
-/// for a node with peers, because its repair loses nothing.
+/// Returns the description of the last audit entry of `state`, in which a repair has listed its
+/// losses. Returns an empty list for a node with peers, because its repair loses nothing.
 pub(super) fn recorded_losses(state: &State) -> Vec<String> {
     match state.audit.entries().next_back() {
         Some(entry) if other_members(state, None).len() <= 1 => vec![entry.description.clone()],
@@ -190,9 +190,9 @@ impl DamagedDirectory {
             RaftRecord::Committed(id) => {
                 self.last_committed = self.last_committed.max(Some(id));
 
-                // Mark the entries up to `id` as committed. But if there is a gap between an entry
-                // and this record, a lost record may have replaced the entry. Mark such an entry
-                // only if it has the same term and leader as `id`, because a leader never replaces
+                // Mark the entries up to `id` as committed. An entry with a gap between it and this
+                // record is in doubt, because a lost record may have replaced it. Mark such an
+                // entry only if it has the same term and leader as `id`: a leader never replaces
                 // its own entries.
                 for (_, salvaged_entry) in self.entries.range_mut(..=id.index).rev() {
                     if salvaged_entry.is_committed {
@@ -370,8 +370,9 @@ impl DamagedDirectory {
                 skipped_numbers,
             ));
 
-            // Advance the id counters again. The entries after the gap may have reset the counters
-            // of fencing tokens to values that were already issued.
+            // Skip the lost ids again, as `compensate_for_gap` did at the first gap. Since then,
+            // applied entries may have reset the fencing token counters to values that were already
+            // issued.
             state.skip_lost_ids(adopted_layout_version);
         }
 
@@ -409,8 +410,8 @@ struct SingleNodeRepair {
     snapshot: Snapshot,
     /// The layout version that the node had adopted.
     adopted_layout_version: u64,
-    /// The bucket numbers that lost entries may have issued. The repair skips them at the first
-    /// gap, and never issues them again. `None` before the first gap.
+    /// The bucket numbers that lost entries may have issued. At the first gap, the repair advances
+    /// the bucket counter past them, so that they are not reused. `None` until then.
     skipped_bucket_numbers: Option<Range<u32>>,
     /// A description of each loss.
     losses: Vec<String>,
@@ -553,8 +554,8 @@ fn adopt_orphaned_buckets(
     stored_buckets: &StoredBuckets,
     skipped_numbers: Range<u32>,
 ) -> Vec<String> {
-    // Report the buckets that were created after the gap. The repair gave them new ids, so they are
-    // now empty: their data is stored under the old ids.
+    // Report the buckets that were created after the first lost entry. The repair gave them new
+    // ids, so they are now empty: their data is stored under the old ids.
     //
     // Identify these buckets by id, not by name. A restore into an existing bucket keeps the name,
     // but also assigns a new id.

@@ -3,10 +3,10 @@
 //! to date. It works even if the service cannot overwrite the originally installed program, for
 //! example in a container.
 //!
-//! An upgrade stores each release in a slot, a directory under the data directory. The installed
-//! program delegates a CLI command to the program in a slot, but only if the user who runs the
-//! command owns the slots. Any other user, including root, gets the new CLI commands only once the
-//! installed program itself is replaced (`cli::install::replace`).
+//! The "installed program" is that original executable. An upgrade stores each newer release in a
+//! slot, a directory under the data directory. The installed program delegates CLI commands to a
+//! slot's program only for the user who owns the slots. Other users, including root, run the old
+//! CLI until the installed program itself is replaced (`cli::install::replace`).
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -51,8 +51,8 @@ pub struct LauncherState {
     /// The log filter.
     #[serde(rename = "log")]
     pub log_filter: String,
-    /// The pid of the running supervisor, the launcher's child process. The supervisor runs the
-    /// same release as the new launcher.
+    /// The pid of the supervisor (the launcher's child process), if one is running. That supervisor
+    /// already runs the new launcher's release.
     #[serde(rename = "supervisor")]
     pub supervisor_pid: Option<u32>,
     /// The descriptor of the pipe with that supervisor's standard error.
@@ -107,9 +107,9 @@ pub fn exec_newer_release(arguments: &[OsString]) {
         return;
     }
 
-    // Become the launcher only if the service is not running. `become_launcher` overwrites the
-    // takeover record, the file that names the launcher's release. A second `ringfort run` must not
-    // change the record of the running service.
+    // A second `ringfort run` must not become the launcher while the service is running.
+    // `become_launcher` would overwrite the service's takeover record, the file that names the
+    // launcher's release.
     let is_service_running =
         || matches!(data_dir::lock(&data_dir), Err(DataDirError::InUse { .. }));
     let is_run_command = arguments.first().is_some_and(|command| command == "run");

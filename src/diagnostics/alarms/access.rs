@@ -11,9 +11,9 @@ use ringfort_observe::refusals::recent::{RefusalCause, RefusedTokens};
 use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
-    /// Reports refusals because of a token. A finding results if the same refusal keeps recurring,
-    /// or if the overall rate of such refusals is high. Each item of `failing_groups` summarizes
-    /// the refusals with one error code, token and bucket.
+    /// Reports requests that are refused because of their token, if one refusal keeps recurring or
+    /// if the overall rate is high. Each item of `failing_groups` summarizes the recurring refusals
+    /// that share an error code, token and bucket.
     pub(super) fn access_refused_finding(&self, failing_groups: &[RefusalView]) -> Option<Finding> {
         let groups_description = (!failing_groups.is_empty())
             .then(|| groups::describe_groups(failing_groups, &self.control.state()));

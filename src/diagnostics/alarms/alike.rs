@@ -1,7 +1,7 @@
-//! Handles alarms that several machines raise at once. Some kinds of alarm usually have one
-//! external cause, such as a wrong token. These are merged into a single alarm. Other alarms, such
-//! as a slow disk, stay separate. If every machine raises one of these, a shared cause is likelier
-//! than independent failures, so each alarm gets a note that says so.
+//! Handles alarms that several machines raise at once, in one of two ways:
+//! - Alarms that usually have one external cause, such as a wrong token, are merged into one.
+//! - Other alarms, such as a slow disk, stay separate. If every machine raises the same one, each
+//!   gets a note that suggests a shared cause, which is likelier than independent failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -205,8 +205,8 @@ fn cluster_wide_codes<'c>(
         nodes_by_code.entry(code).or_default().insert(node);
     }
 
-    // Skip problems such as a wrong token or a failing mail relay. They always affect all machines,
-    // so they do not indicate a shared disk or host.
+    // Skip problems such as a wrong token or a failing mail relay. These affect all machines
+    // anyway, so they are no evidence of a shared disk or host.
     nodes_by_code.retain(|code, _| {
         !Code::from_name(code).is_some_and(|code| code.is_about_usage() || code.has_common_cause())
     });

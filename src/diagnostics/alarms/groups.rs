@@ -73,8 +73,8 @@ fn describe_refusals(cause: &str, count: u64, group: &RefusalView) -> String {
 
 /// Adds the callers, buckets and start times of the groups to the finding.
 ///
-/// A caller may be a fleet: a set of client devices with common rights and limits. If those rights
-/// or limits may have caused the refusals, also records the fleet as `limiting_fleet`.
+/// A caller may be a fleet: a set of client devices with common rights and limits. The first fleet
+/// whose rights or limits may have caused the refusals is recorded as `limiting_fleet`.
 pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &State) -> Finding {
     for group in groups {
         let caller_resource = group

@@ -11,8 +11,8 @@ use ringfort_proto::cluster::member::view::{ConnectionState, PeerState, Status};
 use ringfort_proto::control::members::Member;
 
 /// An alarm is raised if the failure detector suspects a node this many times within
-/// [`FLAPS_WINDOW`]. One suspicion may be due to a load spike. Two suspicions may still be a single
-/// event that two nodes observed.
+/// [`FLAPS_WINDOW`]. A lower count is inconclusive: a load spike can cause one suspicion, and a
+/// single event can count twice if two nodes observe it.
 const SUSPICIONS_ALARM_THRESHOLD: usize = 3;
 /// A round trip this long raises an alarm. For scale, a round trip between continents takes 200 ms.
 const ROUND_TRIP_ALARM_THRESHOLD: Duration = Duration::from_millis(250);

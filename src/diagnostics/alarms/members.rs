@@ -55,11 +55,13 @@ pub(super) fn down_findings(
         return vec![Finding::new(Code::MemberDown, subject, cause, advice)];
     }
 
-    // `Leaving` means that the node announced a stop or restart. If an exit is reported too, the
-    // node may have failed during that restart, so it counts as down.
+    // `Leaving` means that the node announced a stop or restart, which normally raises no alarm.
+    // But if the exit of its process was reported too, the node may have failed to restart, so it
+    // counts as down.
     let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
-    // A different or untrusted node may respond at the member's address. That is reported whenever
-    // the member is not alive, even if its status is `Leaving` and would raise no alarm otherwise.
+    // A different or untrusted node may respond at the member's address. Report that unless the
+    // member is `Up` or `Suspect`. This includes a `Leaving` member, which normally raises no
+    // alarm.
     let identity_failure = connect_failure.clone().filter(|connect_failure| {
         matches!(
             connect_failure.kind,

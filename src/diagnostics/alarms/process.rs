@@ -15,9 +15,9 @@ use ringfort_runtime::procfs;
 /// How long the alarm stays raised after the node last hit its limit of open files. While new
 /// connections wait to be accepted, the node hits the limit repeatedly, which extends the alarm.
 const FILE_LIMIT_ALARM_DURATION: Duration = Duration::from_secs(5);
-/// A node counts as starved of CPU time if it spends at least this percentage of its time waiting
-/// for a CPU. The same threshold applies to cgroup throttling and to timer lag. It is well above
-/// the 10 % that a node reports when two programs share each core.
+/// A node counts as starved if it spends at least this percentage of its time waiting for a CPU, as
+/// measured by cgroup throttling or by timer lag. For scale, a node reports 10 % when two programs
+/// share each core.
 const CPU_WAIT_PERCENT_THRESHOLD: u64 = 40;
 /// This rate of major page faults raises an alarm. Each fault waits some milliseconds for the disk,
 /// which slows requests.

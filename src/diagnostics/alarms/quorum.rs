@@ -221,8 +221,8 @@ fn replica_finding(state: &State, reachable_nodes: &BTreeSet<NodeId>) -> Option<
     }
 
     // Warn if one more failure would break a quorum. Skip the warning if the cluster tolerates no
-    // failure even with all nodes up. It is then configured without redundancy, which the console's
-    // status badge already shows.
+    // failure even with all nodes up. Such a cluster has no redundancy by configuration, and the
+    // web console's status badge already shows that.
     let all_members = state.members.keys().copied().collect();
     if tolerated_failures == Some(0)
         && failure_margin(state, &all_members)

@@ -1,6 +1,6 @@
 //! Raises an alarm when many requests from devices (clients) are refused. Another alarm usually
-//! explains the cause. Because that is not guaranteed, this alarm names the error code and the
-//! affected clients. Its text never quotes a request.
+//! explains why, but not always, so this alarm names the error code and the affected clients. Its
+//! text never quotes a request.
 
 use super::groups;
 use crate::alarms::Alarms;
@@ -73,9 +73,9 @@ fn refusal_reason(refused_share: &RefusedShare, state: &State) -> Option<String>
     }
 }
 
-/// Returns the name of the requested bucket, if that bucket has been removed. Returns `None` for a
-/// bucket that never existed. If requests for such a bucket recur, the [`groups`] module describes
-/// them.
+/// Returns the name of the requested bucket, if the requests were refused because it was removed.
+/// Returns `None` if the bucket never existed. The [`groups`] module reports recurring requests for
+/// a bucket that never existed.
 fn removed_bucket<'m>(refused_share: &'m RefusedShare, state: &State) -> Option<&'m str> {
     refused_share
         .code_stats

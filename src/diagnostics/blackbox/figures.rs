@@ -94,8 +94,8 @@ impl BlackBox {
         }
     }
 
-    /// Computes the metrics for the time between two snapshots. [`append_sample`] later adds the
-    /// metrics that are read from `/proc`.
+    /// Computes the metrics for the time between two snapshots, and adds current values such as the
+    /// CPU load. [`append_sample`] later adds the metrics that are read from `/proc`.
     fn figures_since(
         &self,
         before: &CounterSnapshot,
@@ -278,7 +278,7 @@ impl Worker<FigureSampling> for BlackBox {
         if self.logs().is_none() {
             return Wake::Never;
         }
-        // Tests can disable the black box through fault injection.
+        // Take no sample if a test has disabled the black box through fault injection.
         if spare::skips_blackbox() {
             return Wake::Signal;
         }

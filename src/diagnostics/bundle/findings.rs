@@ -1,7 +1,8 @@
 //! Builds the findings, the first section of a diagnostics bundle's report. Each finding describes
-//! one root cause, with its evidence, its consequences and what remains unknown. An alarm shows
-//! only one machine's view at one moment, so this module combines the views and history of all
-//! machines. The only input is the bundle's JSON documents.
+//! one root cause: its evidence, its consequences and what remains unknown.
+//!
+//! A single alarm shows only one machine's view at one moment. A finding combines the views and
+//! history of all machines, as recorded in the bundle's JSON documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -79,8 +80,8 @@ pub struct Findings {
     pub current: Vec<Finding>,
     /// Changes that raise no alarm and may be intended, such as a sustained rise in a request rate.
     pub trends: Vec<Finding>,
-    /// Staged versions of stored data, which take effect later, and paused tasks, import sources
-    /// and sinks.
+    /// Scheduled and suspended work: document versions that take effect later, and the tasks,
+    /// import sources and sinks that are paused.
     pub pending: Vec<String>,
     /// The latest changes to data or settings, newest first. Excludes those in `removals`.
     pub latest_changes: Vec<String>,
@@ -114,8 +115,8 @@ impl Findings {
         let mut trends = causes::correlate(documents, &mut current);
         let mut unalarmed_changes = changes::column_change_findings(documents);
         unalarmed_changes.extend(changes::buckets_dropped_from_sinks(documents));
-        // Drop the changes that another finding already lists as a possible cause. A change is
-        // recognized there by its timestamp.
+        // Drop each change that another finding already lists as a possible cause. Such a line in
+        // `linked_changes` contains the change's timestamp.
         unalarmed_changes.retain(|change| {
             !current
                 .iter()
@@ -204,8 +205,9 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .copied()
         .filter(|alarm| causing_alarm(&alarms, alarm).is_none())
     {
-        // Do not group alarms that usually share one cause across the cluster, such as an invalid
-        // access token. They were already deduplicated when they were collected from the nodes.
+        // Do not group alarms that usually have one cause for the whole cluster, such as an invalid
+        // access token. Those with the same cause were already merged when the alarms were
+        // collected.
         let has_common_cause =
             Code::from_name(&text_at(root, "/code")).is_some_and(Code::has_common_cause);
         let is_same_problem = |other: &&Value| {
@@ -418,9 +420,9 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     findings
 }
 
-/// Reports pools (limited resources, such as connections) that are nearly full. A node with a full
-/// pool closes idle connections or ends long polls early. Clients get no error from that, so only
-/// this finding reveals the problem.
+/// Reports pools (limited resources, such as connections) that are nearly full. When a pool is
+/// full, the node closes idle connections or ends long polls early. Neither gives clients an error,
+/// so only this finding reveals the problem.
 fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
     let full_pools = document_items(documents, "requests", "/pools")
         .iter()
@@ -648,8 +650,8 @@ fn crash_finding(crash: &Value, occurrence_count: u64) -> Finding {
     }
 }
 
-/// The top frames of the crashed thread. After a signal or a hang, they start at the first Ringfort
-/// frame, if there is one. After a panic, they start at the first frame after the panic machinery.
+/// The top frames of the crashed thread. For a signal or a hang, they start at the first Ringfort
+/// frame, if there is one. For a panic, they start just below the standard library's panic frames.
 fn relevant_frames(crash: &Value) -> Vec<String> {
     let lines = Vec::from_iter(
         items_at(crash, "/backtrace")
@@ -722,8 +724,8 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
             ..Finding::default()
         });
 
-    // A machine can repair some damaged files from a second local copy. The timeline does not
-    // record such repairs, so search the log for them. Their lines have the field `kept_as`.
+    // A machine repairs some damaged files by itself at startup. The timeline does not record such
+    // repairs, so search the log. Each repair logs the damaged file's new path as `kept_as`.
     let is_damage = |line: &&Value| {
         text_at(line, "/target").starts_with("ringfort::node::open")
             && line.pointer("/fields/kept_as").is_some()

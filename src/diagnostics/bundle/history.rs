@@ -1,7 +1,8 @@
-//! Records each operation on a diagnostics bundle (a `BundleStep`) in the audit log: who created,
-//! downloaded or sent the bundle, and when. Bundles are often created while the cluster has no Raft
-//! majority and cannot write the audit log. The machine then records the step in a local file, and
-//! moves it to the audit log later.
+//! Records who created, downloaded or sent each diagnostics bundle, and when. Each such operation
+//! is an audit event (`BundleStep`).
+//!
+//! Bundles are often created while the cluster has no Raft majority, so the audit log is not
+//! writable. This node then buffers the event in a local file, and moves it to the audit log later.
 
 use std::fs;
 use std::io;
@@ -28,10 +29,10 @@ use ringfort_store::data_dir;
 /// The timeout for accessing the audit log or the disk. Either may hang, because bundles are
 /// usually created during a fault.
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
-/// The file with the steps that could not be written to the audit log. It holds a JSON list of
-/// [`BundleStep`].
+/// The file that buffers the events that could not be written to the audit log. It holds a JSON
+/// list of [`BundleStep`].
 const UNAUDITED_STEPS_FILE: &str = "bundles/unaudited.json";
-/// The maximum number of steps in [`UNAUDITED_STEPS_FILE`], and in the displayed history. This is
+/// The maximum number of events in [`UNAUDITED_STEPS_FILE`], and in the displayed history. This is
 /// enough for more than a year of support cases.
 const STEPS_MAX: usize = 100;
 
@@ -41,14 +42,14 @@ const STEPS_MAX: usize = 100;
 pub struct BundleStep {
     #[schemars(transform = schema::time)]
     pub at: String,
-    /// Who performed the step.
+    /// Who performed the operation.
     pub by: String,
     /// The client's address. Null if the request came through the node's local control socket.
     pub from: Option<IpAddr>,
-    /// A description of the step.
+    /// A description of the operation.
     pub what: String,
-    /// The kind of step. Null for a step that an older release recorded in its local file instead
-    /// of the audit log.
+    /// The kind of operation. Null if the entry comes from a local file written by an older
+    /// release, which lacked this field.
     #[serde(default)]
     pub action: Option<AuditAction>,
 }
@@ -101,13 +102,14 @@ impl Bundles {
         }
     }
 
-    /// Records that the caller has requested, created, downloaded, sent or withheld a whole bundle.
+    /// Records an operation on a whole bundle: a request for one, its creation, a download, an
+    /// attempt to send it, or a refusal to send it.
     pub async fn audit_step(self: &Arc<Self>, caller: &Caller, audit_text: String) {
         self.record_step(caller, AuditAction::ShareBundle, audit_text)
             .await;
     }
 
-    /// Moves the oldest step from the local file into the audit log, if the audit log is writable
+    /// Moves the oldest event from the local file into the audit log, if the audit log is writable
     /// again.
     pub async fn audit_oldest_pending_step(self: &Arc<Self>) {
         if !self.may_have_unaudited_steps.load(Ordering::Relaxed) {
@@ -139,8 +141,8 @@ impl Bundles {
         }
     }
 
-    /// Returns the oldest step in the local file. If `audited_step` is given, removes that step
-    /// from the file first. Returns `None` if no step remains, or if the disk fails.
+    /// Returns the oldest event in the local file. If `audited_step` is given, removes that event
+    /// from the file first. Returns `None` if no event remains, or if the disk fails.
     async fn next_unaudited_step(
         self: &Arc<Self>,
         audited_step: Option<BundleStep>,
@@ -151,9 +153,9 @@ impl Bundles {
             let _guard = this.history_lock.lock();
             let path = this.disk.dir().join(UNAUDITED_STEPS_FILE);
 
-            // Clear the flag first, so that it stays false if rewriting the file fails. After such
-            // a failure the file still contains `audited_step`. If the flag were true, that step
-            // would be written to the audit log again and again.
+            // Clear the flag first, so that it stays false if rewriting the file fails. The file
+            // then still contains `audited_step`, and a true flag would cause that event to be
+            // written to the audit log again and again.
             this.may_have_unaudited_steps
                 .store(false, Ordering::Relaxed);
             let mut steps = read_steps(&path).map_err(NodeError::io(task_description))?;
@@ -174,7 +176,7 @@ impl Bundles {
             .ok()?
     }
 
-    /// Writes a step to the audit log, or to the local file if that fails.
+    /// Writes an event to the audit log, or to the local file if that fails.
     async fn record_step(
         self: &Arc<Self>,
         caller: &Caller,
@@ -207,13 +209,13 @@ impl Bundles {
             this.may_have_unaudited_steps.store(true, Ordering::Relaxed);
             append_step(&this.disk.dir().join(UNAUDITED_STEPS_FILE), step)
         });
-        // A failure is ignored, because the warning above has already logged the step.
+        // A failure is ignored, because the warning above has already logged the event.
         let _write_result = tokio::time::timeout(IO_TIMEOUT, write_task).await;
     }
 }
 
-/// The last [`STEPS_MAX`] steps, newest first. Steps that read a single file of a bundle may fill
-/// only half of that limit, so that they cannot crowd out the steps about whole bundles.
+/// The last [`STEPS_MAX`] events, newest first. Reads of a single file of a bundle may fill only
+/// half of that limit, so that they cannot crowd out the events about whole bundles.
 fn newest_steps(steps: Vec<BundleStep>) -> Vec<BundleStep> {
     let mut file_read_quota = 0..STEPS_MAX / 2;
     let action_of = |step: &BundleStep| {
@@ -241,8 +243,8 @@ fn read_steps(path: &Path) -> io::Result<Vec<BundleStep>> {
 
 fn append_step(path: &Path, step: BundleStep) -> io::Result<()> {
     let mut steps = match read_steps(path) {
-        // A damaged file must not block new steps. Rename it, because a person may still be able to
-        // read it.
+        // A damaged file must not block new events. Rename it, because a person may still be able
+        // to read it.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!(%error, "the list of unaudited steps is damaged, and is renamed to unaudited.damaged");
             fs::rename(path, path.with_extension("damaged")).map(|()| Vec::new())?

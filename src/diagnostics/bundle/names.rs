@@ -17,8 +17,9 @@ use ringfort_proto::resource::{USERS_LABEL, VISITORS_LABEL};
 /// Names shorter than this are not hidden within a text, because they would also match ordinary
 /// words.
 const NAME_BYTES_MIN: usize = 2;
-/// The common words of Ringfort's messages. A customer's name that equals one of these words is
-/// hidden only where the context shows that it is a name. Any other name is hidden everywhere.
+/// The common words of Ringfort's messages. A customer may use one as a name, such as a bucket
+/// `backup`. That name is hidden only where the context shows that it is a name. All other names
+/// are hidden everywhere.
 const COMMON_WORDS: &str = include_str!("words.txt");
 /// The phrases that precede a name in Ringfort's messages. Log lines and old audit records have no
 /// structured list of their names, so the names are found by these phrases.
@@ -97,8 +98,9 @@ impl NameRedactor {
             collect_names(document, &mut known_names);
         }
 
-        // Also take names from the audit log. Log lines still name removed buckets, tokens and
-        // users, often as a plain field value that `NAME_PREFIXES` would not find.
+        // Also take names from the audit log, which remembers removed buckets, tokens and users.
+        // Log lines may still contain those names, often as a plain field value with none of the
+        // `NAME_PREFIXES` before it.
         for entry in [AuditChain::All, AuditChain::Sessions]
             .into_iter()
             .flat_map(|chain| state.audit_chain(chain).entries())
@@ -203,10 +205,10 @@ impl NameRedactor {
     }
 }
 
-/// Decides whether a word is used as an ordinary word or as a name. Call it for a customer's name
-/// that is also in [`COMMON_WORDS`], such as a bucket named `backup`. `before` and `after` are the
-/// text around the word. In Ringfort's messages, a name appears only in quotes, as a whole value,
-/// within a path or a command, or as the author of an action (`anna: signs in`).
+/// Whether a word from [`COMMON_WORDS`], such as `backup`, is used as an ordinary word and not as a
+/// customer's name. `before` and `after` are the text around the word. In Ringfort's messages, a
+/// name appears only in quotes, as a whole value, within a path or a command, or as the author of
+/// an action (`anna: signs in`).
 fn is_ordinary_word(before: &str, after: &str) -> bool {
     if ["ringfort ", "ringfort::", "--", "/v1/"]
         .iter()

@@ -1,7 +1,7 @@
 //! Builds crash reports. A report has the kind of exit, its reason as text, and the *crash
-//! context*: the log lines, events and panic that the process recorded before it ended. The
-//! supervisor (the parent process) reads the context from the *crash buffer*, a region of shared
-//! memory.
+//! context*: the process's last log lines, events and panic. The process records the context in the
+//! *crash buffer*, a region of shared memory. Its parent, the supervisor, reads that buffer after
+//! the crash.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
@@ -170,9 +170,9 @@ impl ExitDetails<'_> {
             None => "none of ours: something in it called exit",
         };
 
-        // If a file size limit explains the I/O error, do not quote the last logged error. The
-        // crash buffer is a file too, so the limit may have kept the newest log lines out of it.
-        // The last error in the buffer may therefore be an old one.
+        // If a file size limit explains the I/O error, do not quote the last logged error, which
+        // may be stale. The crash buffer is a file too, so the limit may have kept the newest log
+        // lines out of it.
         if let Some(limit_note) = file_size::explain_failed_writes(self.file_size_limit)
             && code == i32::from(Exit::Io.code())
         {

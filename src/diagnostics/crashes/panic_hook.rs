@@ -1,7 +1,9 @@
-//! The panic hook records each panic in the crash buffer, which is memory shared with the
-//! supervisor (the parent process). The hook then logs the panic, and passes it to the task that
-//! creates crash reports. A panic in a request or a task ends only that request or task. If a panic
-//! ends the process, the supervisor creates the report from the crash buffer.
+//! The panic hook. It records each panic in the crash buffer, which is memory shared with the
+//! supervisor (the parent process). It then logs the panic, and queues it for the task that creates
+//! crash reports.
+//!
+//! A panic in a request or a task ends only that request or task. If a panic ends the whole
+//! process, the supervisor creates the report from the crash buffer.
 
 use std::panic::PanicHookInfo;
 use std::sync::OnceLock;

@@ -1,7 +1,9 @@
 //! Sends peers a crash report when this node refuses to start, for example because its
-//! configuration is invalid. Such a *refusal* happens before the worker process (the server itself)
-//! runs. The report has the error message that the terminal shows. A service manager retries the
-//! start every few seconds, so each reason is reported only once per `REFUSAL_REPORT_INTERVAL`.
+//! configuration is invalid. Such a refusal happens before the worker process (the server itself)
+//! runs. The report contains the error message that is printed to the terminal.
+//!
+//! A service manager retries the start every few seconds, so repeats are suppressed: each reason is
+//! reported only once per `REFUSAL_REPORT_INTERVAL`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -89,9 +91,11 @@ fn may_report(data_path: &Path) -> bool {
         && !matches!(data_dir::lock(data_path), Err(DataDirError::InUse { .. }))
 }
 
-/// Stores the report if possible, and returns the report to send. A report is a repeat if one with
-/// the same cause was stored within [`REFUSAL_REPORT_INTERVAL`], and the node has not run since.
-/// For a repeat, returns the earlier report, or `None` if that report was already delivered.
+/// Stores the report if possible, and returns the report to send.
+///
+/// A repeat is not stored. A report is a repeat if an earlier one with the same cause was stored
+/// within [`REFUSAL_REPORT_INTERVAL`], and the node has not run since. The earlier report is then
+/// returned, or `None` if it was already delivered.
 fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
     let crash_dir = CrashReportDir::in_data_dir(data_path);
 
@@ -134,9 +138,9 @@ fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
         return Some(report);
     }
 
-    // Without a stored report, this node cannot detect a repeat, so let the peers detect it by its
-    // id. Replace the random id with one derived from the reason, the time of the last run and the
-    // current `REFUSAL_REPORT_INTERVAL` period. All repeats in that period get the same id.
+    // The report could not be stored, so this node will not recognize a repeat. Give all repeats
+    // the same id, so that the peers deduplicate them. Derive the id from the reason, the time of
+    // the last run and the current `REFUSAL_REPORT_INTERVAL` period.
     let interval_ms = time::millis(REFUSAL_REPORT_INTERVAL);
     let modified_s = peer_list_metadata.mtime().to_le_bytes();
     let modified_subsec_ns = peer_list_metadata.mtime_nsec().to_le_bytes();

@@ -38,8 +38,7 @@ impl TrackedRepeats {
 }
 
 impl CrashReports {
-    /// Saves all repeat counts. Call this at shutdown, after the node's last call to the app has
-    /// ended.
+    /// Saves all repeat counts. Call this at shutdown, once no call to the app is running.
     pub async fn flush_repeat_counts(&self) {
         self.save_repeat_counts(Duration::ZERO).await;
     }

@@ -33,9 +33,8 @@ mod tests;
 mod unwind;
 
 /// The environment variable with the stack buffer's file descriptor. Its name must not start with
-/// `RINGFORT_`, the prefix of settings. During an upgrade, the new binary inherits the environment
-/// and checks the configuration. With that prefix, the check would report the variable as an
-/// unknown setting.
+/// `RINGFORT_`, the prefix of settings. During an upgrade, the new binary inherits the environment,
+/// and its configuration check would report such a name as an unknown setting.
 pub const STACK_BUFFER_FD_ENV: &str = "_RINGFORT_STACKS";
 
 /// The name of the async runtime's threads.
@@ -268,11 +267,10 @@ impl Backtrace {
     }
 }
 
-/// Finishes a report and adds `backtrace`, but excludes the backtrace from the fingerprint (the
-/// hash that groups reports by cause). One cause can produce different backtraces: a signal can
-/// interrupt a loop at any instruction, and corrupt memory can fault anywhere. If the backtrace
-/// were included, one cause would get many fingerprints, and each new fingerprint triggers an
-/// email.
+/// Finishes a report and adds `backtrace`. The backtrace is excluded from the fingerprint (the hash
+/// that groups reports by cause), because one cause can produce many backtraces. A signal can
+/// interrupt a loop at any instruction, and corrupt memory can fault anywhere. Each variant would
+/// get a new fingerprint, and each new fingerprint triggers an email.
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
     let Some(Backtrace {
         thread,
@@ -403,10 +401,12 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     backtrace
 }
 
-/// A sort key that puts the likely cause of a hang first. No async task has been polled for
-/// seconds, so every runtime thread counts as hung unless it is idle. An idle thread sleeps with no
-/// Ringfort function on its stack. Hung threads come first. Among them, threads that spin or wait
-/// for a disk come first, because they probably block the sleeping threads.
+/// A sort key that puts the likely cause of a hang first.
+///
+/// Hung threads sort before all others. During a hang no async task has been polled for seconds, so
+/// every runtime thread counts as hung, unless it is idle (asleep with no Ringfort function on its
+/// stack). Threads that spin or wait for a disk sort before sleeping ones, because they probably
+/// block the sleeping ones.
 fn hang_rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
     let is_idle = is_asleep

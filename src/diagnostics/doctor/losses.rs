@@ -1,6 +1,6 @@
 //! Describes the data that a repair with `ringfort doctor --accept-loss` discards, in terms of
-//! buckets and keys. Each loss is recorded on disk before the data is discarded. A repair therefore
-//! reports all losses even if it is interrupted and repeated.
+//! buckets and keys. Each loss is recorded on disk before the data is discarded, so the final
+//! report is complete even if the repair was interrupted and run again.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -62,8 +62,8 @@ impl Loss {
         }
     }
 
-    /// Describes a period of lost writes. The period is widened to whole seconds, because a write
-    /// gets its timestamp a moment before it is appended to the journal.
+    /// Describes a period of lost writes. The period is widened by at least a second at each end,
+    /// because a write gets its timestamp a moment before it is appended to the journal.
     pub(super) fn of_writes(lost_writes: LossInterval) -> Self {
         Self::Writes {
             after: lost_writes

@@ -1,6 +1,6 @@
-//! `ringfort doctor --accept-loss`: repairs the data directory of a stopped node, and discards what
-//! is unreadable. A cluster member later copies the lost data from the peers that have it (a
-//! refill). Every step can be interrupted and repeated.
+//! Implements `ringfort doctor --accept-loss`, which repairs the data directory of a stopped node
+//! and discards what is unreadable. If the node is a cluster member, it later resyncs the lost data
+//! from its peers (a refill). Every step can be interrupted and repeated.
 
 use std::io;
 use std::path::Path;
@@ -56,11 +56,12 @@ pub async fn accept_loss<T>(
     repair_control_journal(&dir, &identity, &mut pending_report)?;
     let (state, _) = recover::read_state(&dir.subdir("control")).map_err(to_offline_error)?;
 
-    // These steps must precede `repair_store`, because the repair may be interrupted after it has
-    // dropped data. A cluster member records that it needs a refill. A standalone node invalidates
-    // the fencing tokens of all locks, because the latest tokens may be lost. A stopped member
-    // cannot invalidate tokens, because that needs a Raft majority. Its refill invalidates them
-    // later if necessary.
+    // Prepare for the data loss before `repair_store`, which may be interrupted after it has
+    // dropped data:
+    // - A cluster member records that it needs a refill.
+    // - A standalone node invalidates the fencing tokens of all locks, because the latest tokens
+    //   may be lost. A stopped member cannot do that without a Raft majority, so its refill does it
+    //   later if necessary.
     let is_member = !state.layout.co_owners_of(identity.node).is_empty();
     let has_lost_data = examination.checks.iter().any(indicates_data_loss);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
@@ -232,8 +233,9 @@ fn repair_store(
     lost_keys.accept(index_dir).map_err(to_offline_error)
 }
 
-/// If `has_lost_data`, records that this member needs a refill. The member then counts in no quorum
-/// until the refill ends. Returns whether a refill is pending, possibly from an earlier loss.
+/// If `has_lost_data`, records that this member needs a refill. Until the refill ends, the member
+/// does not count toward any quorum. Returns whether a refill is pending, possibly from an earlier
+/// loss.
 fn request_refill(dir: &DataDir, has_lost_data: bool) -> Result<bool, OfflineError> {
     let (metadata_file, _) =
         DurabilityFile::open(&dir.subdir("journal")).map_err(to_offline_error)?;
@@ -272,9 +274,9 @@ async fn open_raft_group(dir: &DataDir, node: NodeId) -> Result<Group, RaftGroup
     Ok(open_result?.0)
 }
 
-/// Invalidates the fencing tokens of all register buckets. A register bucket is a set of locks.
-/// Each new holder of a lock gets a higher token. If the repair drops a lock's latest token, the
-/// lock could issue that token again unless the old tokens are invalidated.
+/// Invalidates the fencing tokens of all register buckets (buckets of locks). Each new holder of a
+/// lock must get a higher token. If the repair drops a lock's latest token, the lock could
+/// otherwise issue the same token to a second holder.
 async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), RaftGroupError> {
     let group = open_raft_group(dir, node).await?;
     let state = group.state();

@@ -31,8 +31,8 @@ impl DiskMonitor {
         };
 
         if missing_file.is_some() {
-            // A file system that was mounted over the data directory also hides the files. Check
-            // the directories first, because a replaced directory is the better explanation.
+            // The file may be missing because its whole directory is gone, for example hidden by a
+            // mount. That is the better explanation, so check the directories first.
             self.check_directories();
             // Some keys may now be unreadable here. Mark the store as damaged, so that writes of
             // such keys are sent to another replica.

@@ -1,8 +1,10 @@
-//! Samples this node's request and disk counters for the console's charts. Five-second samples are
-//! retained for fifteen minutes, one-minute samples for a day, and one-hour samples for a month. A
-//! sample is the difference between two readings of the counters, and is stored in a fixed-size
-//! ring buffer. A background task does the sampling, so it adds no cost to requests. The module
-//! [`kept`] saves the one-minute and one-hour samples across restarts.
+//! Samples this node's request and disk counters for the console's charts. A sample is the
+//! difference between two readings of the counters. A background task does the sampling, so it adds
+//! no cost to requests.
+//!
+//! Fixed-size ring buffers hold five-second samples for fifteen minutes, one-minute samples for a
+//! day, and one-hour samples for a month. The module [`kept`] saves the one-minute and one-hour
+//! samples across restarts.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -261,9 +263,9 @@ impl SampleBuffers {
     /// Merges the one-minute samples of the newest hour.
     fn last_hour(&self) -> Option<Sample> {
         let newest_hour = hour_number(self.minute_samples.back()?);
-        // Take only the consecutive samples of this hour at the end of the buffer. After a clock
-        // jump, the same hour can also appear earlier in the buffer, and those earlier samples are
-        // already merged.
+        // Take only this hour's samples at the end of the buffer. After a clock jump, the same hour
+        // can also appear earlier in the buffer, but those samples are already part of a one-hour
+        // sample.
         let start_index = self
             .minute_samples
             .iter()

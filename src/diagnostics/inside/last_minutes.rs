@@ -1,8 +1,8 @@
 //! Reconstructs the last minutes of an unresponsive node: its metrics (`figures`), the end of its
 //! log and event timeline, and its crash reports. Any node can do this on request.
 //!
-//! Each node has a black box, a directory of diagnostic files. Other nodes store copies of it, and
-//! these copies are the source of the data.
+//! The data comes from the node's black box, its directory of diagnostic files. Other nodes store
+//! copies of that directory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,8 +96,8 @@ pub struct LookView {
     pub figures: BTreeMap<String, f64>,
 }
 
-/// For a responsive node, where its black box copies are stored. For an unresponsive node, its last
-/// minutes.
+/// The black box data about one node. `boxes` is filled if the node responds, and `last_minutes` if
+/// it does not.
 #[derive(Debug, Clone, Default)]
 pub struct BlackBoxRecords {
     /// Which nodes store a copy of the node's black box, and whose black boxes the node stores.

@@ -35,9 +35,8 @@ const SECRET_FIELDS: [&str; 14] = [
     "value",
 ];
 
-/// The field with this name holds the setup code, which the operator needs to create the first
-/// user. Although the name is in `SECRET_FIELDS`, the code is therefore shown on standard error. It
-/// is still redacted in the log file.
+/// The field that holds the setup code. The operator needs this code to create the first user, so
+/// it is shown on standard error. In the log file it is redacted, like all `SECRET_FIELDS`.
 const SETUP_CODE_FIELD: &str = "code";
 
 const REDACTED: &str = "(not written)";

@@ -1,7 +1,7 @@
-//! Sends alarm mails through the customer's SMTP relay. A site that allows no other outgoing
-//! traffic can also mail support bundles (archives of diagnostic data) to the vendor. Mails are
-//! queued on disk until the relay accepts them. One live machine is chosen to mail the alarms of
-//! the whole cluster.
+//! Sends mail through the customer's SMTP relay. Mails are queued on disk until the relay accepts
+//! them. One live machine is chosen to mail the alarms of the whole cluster. Support bundles
+//! (archives of diagnostic data) can be mailed to the vendor too, for customers who allow no other
+//! outgoing traffic.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -115,8 +115,8 @@ pub struct Mailer {
     pub(crate) alarms: Arc<Alarms>,
     pub(crate) bundles: Arc<Bundles>,
     app_alarms: Arc<dyn AppAlarms>,
-    /// Maps the file of each queued bundle mail to the caller that sent it and the bundle's id. If
-    /// the relay rejects the mail, these are needed to record the failure in the audit log.
+    /// For each queued bundle mail, by file path: the caller that sent it, and the bundle's id.
+    /// Both are needed for the audit entry if the relay rejects the mail.
     bundle_mails: Mutex<BTreeMap<PathBuf, (Caller, String)>>,
 }
 
@@ -275,8 +275,9 @@ impl Mailer {
             .retain(|_, (_, bundle_id)| self.bundles.get(bundle_id).is_ok());
     }
 
-    /// Queues the digest mails. A digest lists the stateful objects of the app (the customer's
-    /// deployed code) that have raised one app-defined alarm.
+    /// Queues the digest mails. The hosted app (the customer's deployed code) can define alarms,
+    /// which its stateful objects raise. A digest lists the objects that have raised one such
+    /// alarm.
     async fn queue_digests(
         &self,
         options: &MailOptions,
@@ -421,7 +422,7 @@ impl Mailer {
     }
 
     /// Queues one mail for each distinct cause of this machine's crashes. A machine that stays down
-    /// cannot mail its own crash, but an alarm reports that it is down.
+    /// after a crash cannot send this mail. The other machines then raise an alarm that it is down.
     async fn mail_crashes(
         &self,
         options: &MailOptions,

@@ -1,6 +1,6 @@
-//! Sends the audit log and this machine's alarms to a syslog server. The audit log itself serves as
-//! the send queue, so no client request waits for the syslog server. Every machine sends every
-//! entry. This needs no coordination, and delivery continues even if machines are lost.
+//! Sends the audit log and this machine's alarms to a syslog server. Entries are read from the
+//! audit log in the background, so no client request waits for the syslog server. Every machine
+//! sends every entry. This needs no coordination, and delivery continues even if machines are lost.
 //!
 //! The audit log consists of several hash chains: `all` is the main chain, and `sessions` records
 //! sign-ins. An [`Anchor`] identifies an entry of a chain by its sequence number and hash.
@@ -47,14 +47,14 @@ const RETRY_BATCH_ENTRIES_MAX: usize = 500;
 /// After a failure, entries that were confirmed at most this long ago are sent again. A server that
 /// crashes may lose the messages that it has recently read.
 const RESEND_WINDOW: Duration = Duration::from_secs(60);
-/// The limit on alarm messages that wait for the server. At the limit, raised and cleared alarms
-/// are not queued until the backlog shrinks.
+/// The limit on alarm messages that wait for the server. While the limit is reached, no further
+/// messages about raised or cleared alarms are queued.
 const PENDING_ALARMS_MAX: usize = 1000;
 /// The file that stores the [`Cursor`]. Without this file, the whole audit log is sent.
 ///
-/// The first line is `URL SEQ HASH`: the server's URL, and the last entry of the main chain that
-/// the server has read. The value of the setting `syslog_resend_from`, if any, follows on that
-/// line, so that each value causes only one resend. The second line is `SEQ HASH` for the
+/// The first line is `URL SEQ HASH [RESEND_FROM]`: the server's URL, and the last entry of the main
+/// chain that the server has read. `RESEND_FROM` is the value of the setting `syslog_resend_from`.
+/// It is stored so that each value causes only one resend. The second line is `SEQ HASH` for the
 /// `sessions` chain.
 const CURSOR_FILE: &str = "identity/syslog";
 
@@ -308,8 +308,8 @@ impl Syslog {
                 .await
                 .map_err(to_send_error)?;
 
-            // The settings have changed. Close without waiting for the slow confirmation, so that
-            // the switch to the new server is not delayed.
+            // If the settings have changed, close the connection at once. Waiting for `confirm`
+            // takes many seconds, and would delay the switch to the new server.
             if *is_last_batch {
                 return connection
                     .close()

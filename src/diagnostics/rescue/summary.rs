@@ -32,8 +32,8 @@ use ringfort_store::{data_dir, identity, slots, space};
 
 /// The number of log lines in the overview.
 const LOG_LINES_SHOWN: usize = 20;
-/// How many log lines are read to select the [`LOG_LINES_SHOWN`] to show. Even a short run under
-/// load can log many lines about refused requests, and most of those are skipped.
+/// How many log lines are read to find the [`LOG_LINES_SHOWN`] lines of the overview. The number is
+/// high, because under load most lines may be about refused requests, and such repeats are skipped.
 const LOG_LINES_SCANNED: usize = 4096;
 /// The free space that the node needs to start, for a journal segment and some index files. On a
 /// small disk, the requirement is capped at a twentieth of the disk's size.
@@ -392,9 +392,9 @@ impl StoppedNodeDir {
 
         let mut seen_kinds = BTreeSet::new();
         let is_shown = |record: &LogRecord| {
-            // Two kinds of lines repeat. Lines about refused requests are grouped by their error
-            // code, in the field `problem`. Lines about rate-limited logging are grouped by their
-            // call site, in the field `place`.
+            // A line's kind is its `problem` or `place` field. In a line about a refused request,
+            // `problem` is the error code. In a line about rate-limited logging, `place` is the
+            // call site. Lines with neither field are always shown.
             let kind = record
                 .fields
                 .get("problem")

@@ -9,8 +9,8 @@ use serde::Serialize;
 use ringfort_proto::control::State;
 use ringfort_proto::control::stored::Sections;
 
-/// The number of settings that are fixed fields of [`State`]: `layout_commit` and `handoff_pause`.
-/// The other settings are entries of the settings section.
+/// Two settings are fixed fields of [`State`]: `layout_commit` and `handoff_pause`. All other
+/// settings are entries of `Sections::settings`.
 const ALWAYS_STORED_SETTINGS: u64 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -1,7 +1,7 @@
 //! The run marker is a file that exists while a node runs. The supervisor (the parent process)
-//! writes it for each worker (the server process). The supervisor removes the marker after a clean
-//! stop, or after reporting a crash. A marker that is left over at startup shows that both
-//! processes died together, as in a power loss.
+//! writes it whenever a worker (the server process) has locked the data directory. The supervisor
+//! removes it after a clean stop, or after reporting a crash. So if the marker already exists at
+//! startup, both processes died together, as in a power loss.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

@@ -67,7 +67,8 @@ pub(super) struct WatchedWorker {
     crash_buffer: Option<CrashBuffer>,
     /// The shared memory into which the worker's threads write snapshots of their stacks.
     stack_buffer: Option<StackBuffer>,
-    /// The threads that were asked for a stack snapshot at the last tick, because the worker hung.
+    /// The threads of a hung worker that were asked for a stack snapshot. The next tick collects
+    /// the snapshots.
     snapshot_threads: Option<io::Result<Vec<Thread>>>,
     /// The stacks of the worker while it hung.
     hang_backtrace: Option<Backtrace>,
@@ -247,9 +248,9 @@ impl WatchedWorker {
         None
     }
 
-    /// Returns the report about a hung worker. Later calls return `None`. The caller sends the
-    /// report to peers immediately, because a worker that is blocked in disk I/O might not exit for
-    /// a long time. This function does no disk I/O.
+    /// Returns the report about a hung worker, only once. Returns `None` until the worker has been
+    /// aborted. The caller sends the report to peers immediately, because a worker that is blocked
+    /// in disk I/O might not exit for a long time. This function does no disk I/O.
     pub(super) fn hang_report(&mut self) -> Option<Report> {
         if self.aborted_at.is_none() || self.hang_report.is_some() {
             return None;

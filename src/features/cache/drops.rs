@@ -2,9 +2,10 @@
 //! A ticket is a signed permission to store the result.
 //!
 //! An invalidation first writes a marker (a record of the invalidation), and then deletes the
-//! result. A caller that stores a result reads the marker both before and after its write. If the
-//! second read finds a new marker, that caller deletes the result itself. If the marker is written
-//! after that read, the invalidation's delete removes the result.
+//! result. This may race with a caller that stores the result. So that caller checks the marker
+//! before its write, and again afterwards. If the second check finds a new marker, the caller
+//! deletes the result itself. If it finds none, the invalidation's delete is still to come, and
+//! removes the result.
 
 use super::{Cache, CacheQuery, ComputationBasis};
 use crate::kv_requests::put_action;

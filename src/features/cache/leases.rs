@@ -15,9 +15,9 @@ use ringfort_proto::cache::{ComputationId, LeaseAction};
 use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::error::NodeError;
 
-/// How long the node that manages a lease may delay its response to [`LeaseAction::Await`]. After
-/// each response, the waiting caller checks whether the lease has expired, or the keys from which
-/// the result is computed have changed.
+/// How long the node that manages a lease may delay its response to [`LeaseAction::Await`]. The
+/// delay is limited so that the waiting caller regularly repeats its lookup. The lookup notices an
+/// expired lease, and a change in the keys from which the result is computed.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The callers on this node that wait for one computation.

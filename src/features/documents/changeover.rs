@@ -67,7 +67,8 @@ impl DocumentService {
     }
 }
 
-/// Saves the served watermark to this node's disk whenever it changes. This needs no Raft command.
+/// Saves the served watermark to this node's disk whenever it changes. The watermark is local to
+/// each node, so no Raft command is needed.
 impl Worker<Option<ServedWatermark>> for DocumentService {
     const NAME: &str = "documents";
     const STOP: Stop = Stop::Cancel;

@@ -134,10 +134,10 @@ impl DocumentService {
             .collect()
     }
 
-    /// Returns the time for selecting the version to show as current. Normally that is `now_ms`.
-    /// But `now_ms` can permanently switch this node to a newer version, so it must not be called
-    /// until the peers' clocks are known. Until then the result is `sealed_until_ms`, the time up
-    /// to which the version history is final.
+    /// Returns the time for selecting the version to show as current. Normally that is the result
+    /// of `now_ms`. But calling `now_ms` with a wrong clock could switch this node to a future
+    /// version for good. So until the peers' clocks are known, this function returns
+    /// `sealed_until_ms`, the time up to which the version history is final.
     fn display_time_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
         if self.cluster.has_waited_for_clocks() {
             self.now_ms(documents)

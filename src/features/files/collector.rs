@@ -1,6 +1,6 @@
-//! Schedules the garbage collection of chunk buckets, which hold the contents of stored files. Also
-//! registers these buckets with the store. A collection moves old chunks out of the LSM tree, and
-//! frees the space of deleted chunks. `store::index::chunks` implements it.
+//! Registers the chunk buckets with the store, and schedules their garbage collection. A chunk
+//! bucket holds the contents of stored files. A collection moves old chunks out of the LSM tree,
+//! and frees the space of deleted chunks. `store::index::chunks` implements the collection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

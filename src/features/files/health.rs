@@ -15,9 +15,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The alarm is raised if the sweep (the periodic cleanup of old uploads) fails this many times in
-/// a row. The same threshold applies to the garbage collection of chunks. The threshold is high
-/// enough to tolerate the restart of another node.
+/// The alarm is raised after this many consecutive failures of either the sweep (the periodic
+/// cleanup of old uploads) or the garbage collection of chunks. The threshold is high enough to
+/// tolerate the restart of another node.
 const FAILURES_FOR_ALARM: u64 = 5;
 /// The most damaged file versions that are tracked. Each costs a read in every sweep.
 const DAMAGED_VERSIONS_MAX: usize = 64;

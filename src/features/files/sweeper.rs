@@ -1,7 +1,9 @@
-//! The sweep runs every minute, and frees the space of replaced file versions and aborted uploads.
-//! Each file has a metadata record (named `row` in identifiers), which lists its versions and
-//! uploads. For each partition, the first reachable replica removes the expired uploads from these
-//! records, and deletes their chunks.
+//! The sweep runs every minute, and deletes the chunks of expired uploads. An upload expires some
+//! time after it stalls, or after the file version that it created is replaced.
+//!
+//! Each file has a metadata record (`row` in the code), which lists its uploads. The first
+//! reachable replica of each partition removes the expired uploads from these records, and then
+//! deletes their chunks.
 //!
 //! The *orphan search* deletes chunks that no metadata record refers to. It reads all files, so it
 //! runs rarely: after startup, once a day, and after a failed deletion that is not queued for a
@@ -163,10 +165,10 @@ impl Files {
             return Ok(());
         }
 
-        // Scan the local replica for candidates: records with an upload that can expire.
-        // `check_expiry` returns `Some(has_expired)` for a candidate. An undecodable record counts
-        // as expired. The local replica may be stale or damaged, so `compare_and_set` below rereads
-        // each expired record from a quorum. It fails if the record is undecodable there too.
+        // Selects the candidates: the local records with an upload that can expire. Returns
+        // `Some(true)` if an upload has already expired. An undecodable record also gives
+        // `Some(true)`, because the damage may be local. `compare_and_set` below rereads the record
+        // from a quorum, and fails if it is undecodable there too.
         let now_ms = self.cluster.earliest_time_ms();
         let check_expiry =
             move |object: &Object| match decode_stored_row(object.live_siblings(0).next()) {

@@ -31,10 +31,10 @@ use ringfort_runtime::worker;
 /// How long one chunk may take to arrive. This is enough for a link with a third of the bandwidth
 /// of NB-IoT (narrowband cellular).
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a running upload renews its entry in the file's metadata. An entry that is not renewed
-/// expires after `UPLOAD_STALL_TIMEOUT_MS`. Waiting for a chunk can delay a renewal by up to
-/// `UPLOAD_STALL_TIMEOUT`, which is a separate and much shorter limit. Even such a delayed renewal
-/// comes well before the expiry.
+/// How often a running upload renews its entry in the file's metadata. An entry expires after
+/// `UPLOAD_STALL_TIMEOUT_MS` without a renewal. That is much longer than this interval plus the
+/// longest wait for a chunk (`UPLOAD_STALL_TIMEOUT`), so even a delayed renewal comes well before
+/// the expiry.
 const RENEW_INTERVAL: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -288,17 +288,17 @@ impl Upload {
             .share
             .as_ref()
             .map_or(Ok(()), |share| share.charge_quota(bytes.len() as u64));
-        // Ignore a write quota error on the last chunk. `begin_upload` verified that the file's
-        // content fits the quota, but then also charged the key and a fixed overhead. A file that
-        // just fits may therefore exceed the quota by that amount.
+        // Ignore a write quota error on the last chunk. `begin_upload` checked only that the file's
+        // content fits the quota, but the key and a fixed overhead are charged too. A file that
+        // just passed that check would otherwise fail at its very end.
         if self.options.expected_size != Some(self.received_bytes + bytes.len() as u64) {
             charge_result?;
         }
 
         if self.renewed_at.elapsed() >= RENEW_INTERVAL {
             self.renewed_at = time::mono();
-            // Fail only if the upload was removed from the file's metadata. After any other error
-            // there is time for several more renewals.
+            // A `Control` error means that the upload was removed from the file's metadata. Ignore
+            // other errors, because several more renewals are tried before the upload expires.
             if let Err(error @ NodeError::Control(_)) =
                 self.files.edit(&self.file, &Edit::Renew(self.id)).await
             {

@@ -147,8 +147,8 @@ fn install_provider() {
 }
 
 enum Verifier {
-    /// Uses `ed25519-dalek`, which verifies twice as fast as `ring`. It is linked anyway, to verify
-    /// the signatures of releases.
+    /// Uses `ed25519-dalek`, which verifies twice as fast as `ring`. The program already links
+    /// `ed25519-dalek` to verify the signatures of releases.
     Ed25519(ed25519_dalek::VerifyingKey),
     P256(UnparsedPublicKey<Vec<u8>>),
 }

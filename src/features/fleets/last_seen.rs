@@ -1,6 +1,6 @@
 //! Tracks the last *contact* of each device: the time of its latest request, and whether that
-//! request was refused (ADR 50). A request updates only this node's in-memory table, which has one
-//! row per device. A query merges the tables of all nodes. Each node saves its table to disk in the
+//! request was refused. A request updates only this node's in-memory table, which has one row per
+//! device. A query merges the tables of all nodes. Each node saves its table to disk in the
 //! background, at a bounded rate.
 
 mod file;
@@ -102,9 +102,9 @@ impl LastSeen {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             path,
-            // If `removals` has entries, schedule a save of the table, because only a save clears
-            // them. Until they are cleared, every restart removes those devices again, even if they
-            // have made a request since their removal.
+            // Schedule a save of the table if `removals` has entries, because only a save clears
+            // them. While an entry remains, a restart does not load that device's saved contact,
+            // even if the device has made a request since its removal.
             has_unsaved_changes: removals.needs_table_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),
@@ -379,9 +379,9 @@ impl LastSeen {
         )
     }
 
-    /// Waits until a fleet disappears from this node's copy of the cluster configuration. Fleets
-    /// that are already missing when the wait begins are ignored. They may not be removed at all:
-    /// after a restart, the copy may simply be out of date.
+    /// Waits until a fleet disappears from this node's copy of the cluster configuration. A fleet
+    /// that is already missing when the wait begins does not count as removed, because the copy may
+    /// simply be out of date after a restart.
     async fn wait_for_fleet_removal(&self) {
         let mut control_changes = self.control.watch_index();
         loop {
@@ -455,9 +455,10 @@ impl LastSeen {
         result
     }
 
-    /// Returns the fleet's current key if `saved_key` is obsolete because of a repair of the Raft
-    /// log. A repair can lose log entries, including the removal of a fleet. A fleet's generation
-    /// counts such removals, so the current generation is then lower than the one in `saved_key`.
+    /// Returns the fleet's current key if a repair of the Raft log has made `saved_key` obsolete. A
+    /// key contains the fleet's generation, which counts how often the fleet was removed. If a
+    /// repair loses the log entry of such a removal, the generation falls below the one in
+    /// `saved_key`.
     fn key_after_repair(&self, saved_key: &str) -> Option<String> {
         let state = self.control.state();
         let (name, saved_generation) = saved_key.split_once('#')?;
@@ -569,9 +570,9 @@ fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool 
     activity_matches && (!search.only_refused || contact.refusal.is_some())
 }
 
-/// Loads the table, and then saves it periodically. Once a day it also increments each device's
-/// idle time; the worker's state is the time of the last increment. Errors are not fatal, because
-/// the table is used only for diagnostics.
+/// Loads the table, and then saves it periodically. Also adds one day to each device's idle time
+/// every 24 hours. The worker's state is the time of the last such increment. Errors are not fatal,
+/// because the table is used only for diagnostics.
 impl Worker<Option<Instant>> for LastSeen {
     const NAME: &str = "device contacts";
 

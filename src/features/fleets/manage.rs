@@ -524,8 +524,8 @@ fn plan_restore(
     Ok((commands, conflicting_fleets))
 }
 
-/// Checks that a restore would succeed, by applying its commands to a copy of `state`. The saved
-/// fleets may be incompatible with the existing fleets.
+/// Checks that the saved fleets are compatible with the existing fleets, by applying the restore's
+/// commands to a copy of `state`.
 pub fn check_restore(state: &State, saved_fleets: &[SavedFleet]) -> Result<(), NodeError> {
     let mut state_copy = state.clone();
     for command in plan_restore(state, saved_fleets)?.0 {

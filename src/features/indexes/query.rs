@@ -171,9 +171,9 @@ impl QueryRun<'_> {
     }
 
     async fn collect_page(mut self) -> Result<ResultPage, NodeError> {
-        // The page's cursor must be a candidate's position, never `resume_position` (the last
-        // position scanned). The caller may have access to only one key prefix, and
-        // `resume_position` could reveal a key outside that prefix.
+        // The page's cursor is always a candidate's position, never `resume_position` (the last
+        // position scanned). A position contains a key, and the scan also passes keys outside
+        // `key_prefix`. The caller may not be allowed to see those keys.
         let mut page = ResultPage::new(self.query.limit, self.query.with_values);
         let mut last_position = None;
         loop {
@@ -365,8 +365,9 @@ impl QueryRun<'_> {
     }
 
     /// Searches these partitions on one node. `Err(Some(raft_log_index))` means that the node knows
-    /// a newer partition layout. The caller must then wait until the local node has applied the
-    /// Raft log up to that index. Any other failure returns `Err(None)`.
+    /// a newer assignment of partitions to nodes. Before a retry, the caller must wait until the
+    /// local node has applied the Raft log up to `raft_log_index`. Any other failure returns
+    /// `Err(None)`.
     async fn search_node(
         &self,
         view: &View,
@@ -393,7 +394,7 @@ impl QueryRun<'_> {
                 view_index: view.index,
                 ..cluster.request_frame(Request::Index(Box::new(request)), timeout)
             };
-            // A lane is a channel for one type of traffic between nodes.
+            // `Lane::Requests` is the channel to the peer for requests that a client waits for.
             let reply = cluster
                 .send_request(node, Lane::Requests, frame.encode(), timeout)
                 .await

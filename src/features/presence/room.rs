@@ -18,10 +18,10 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::Share;
 
-/// The number of buckets with presence is limited, so enabling it in one bucket may disable it in
-/// an unused one. A device's request may do so only if this node has tracked the unused bucket for
-/// at least this long. Otherwise a device that cycles through many buckets could flood the audit
-/// log with these changes.
+/// The number of buckets with presence is limited. To free a slot, a request may disable presence
+/// in an unused bucket. A device may do so only after this node has tracked the unused bucket for
+/// this long. Each such change is audited, so a device that cycles through many buckets could
+/// otherwise flood the audit log.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(60);
 
 impl TrackedBucket {

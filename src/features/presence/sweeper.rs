@@ -63,8 +63,9 @@ impl Presence {
             () = Box::pin(self.remove_expired_rows(&tracked)) => {}
         }
 
-        // Identify this task's entry by `rows_bucket_id`, the internal bucket that holds the rows.
-        // If presence was enabled again meanwhile, the new entry has another id and must stay.
+        // Remove this task's entry from `buckets`. Match it by `rows_bucket_id` (the internal
+        // bucket that holds the rows), because presence may have been enabled again meanwhile. The
+        // new entry then has a different `rows_bucket_id`, and must stay.
         self.buckets
             .lock()
             .retain(|_, other| other.rows_bucket_id != tracked.rows_bucket_id);
@@ -82,16 +83,16 @@ impl Presence {
 
     /// Subscribes to row changes, and keeps the roster up to date. Resubscribes after each failure.
     async fn sync_roster(&self, tracked: &TrackedBucket) {
-        // After the roster is loaded, watching clients normally get a reset event, which makes them
-        // reread everything. If presence was only just enabled, they have missed only the first
-        // arrivals, so they get one event per present id and no reset.
+        // Loading the roster normally sends watching clients a reset event, which makes them reread
+        // everything. If presence was only just enabled, the clients have missed only the first few
+        // arrivals. They then get one event per present id instead.
         let mut is_newly_enabled =
             tracked.rows_bucket_id >= self.first_new_bucket_id && tracked.roster.lock().is_none();
         loop {
-            // Record the gaps (key ranges that this node has lost) before reading the rows. If the
-            // read discovers a new gap, it fails before it has seen the intact rows, and should be
-            // retried soon. `gaps` then lacks the new gap, so `wait_for_gap_change` below returns
-            // at once instead of waiting for `DAMAGE_RETRY_DELAY`.
+            // Note the gaps (key ranges that this node has lost) before reading the rows. If the
+            // read then discovers a new gap, `wait_for_gap_change` below sees a change and returns
+            // at once. That early retry is needed, because the read failed before it saw the intact
+            // rows.
             let gaps = self.store.gaps().all();
             let error = match self.watches.subscribe_internal(tracked.rows_bucket_id) {
                 Ok(changes) => {
@@ -114,8 +115,7 @@ impl Presence {
     }
 
     /// Waits until this node's gaps (lost key ranges) differ from `previous_gaps`. Returns at once
-    /// if `previous_gaps` is empty, because there is then no known local gap whose repair to wait
-    /// for.
+    /// if `previous_gaps` is empty, because there is then no repair to wait for.
     async fn wait_for_gap_change(&self, previous_gaps: &[Gap]) {
         while !previous_gaps.is_empty() && self.store.gaps().all() == previous_gaps {
             sleep(RETRY_DELAY).await;

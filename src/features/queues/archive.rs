@@ -83,9 +83,9 @@ impl Queues {
         Ok(())
     }
 
-    /// Whether the row is an archived job whose retention period has ended. The period must have
-    /// ended according to both the cluster's shared time and this node's clock, corrected for
-    /// recent jumps. A forward clock jump therefore deletes nothing early.
+    /// Whether the row is an archived job whose retention period has ended. The check uses the
+    /// earlier of two times: the cluster's shared time, and this node's clock minus any recent
+    /// forward jumps. A clock jump therefore deletes nothing early.
     pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &QueueRow) -> bool {
         if !key
             .user_key()
@@ -104,8 +104,8 @@ impl Queues {
         )
     }
 
-    /// Copies a dead job to the archive. This write is allowed even when disk space is low, as is
-    /// the write that completes or fails a job.
+    /// Copies a dead job to the archive. Like completing or failing a job, this is allowed even
+    /// when disk space is low.
     async fn copy_to_archive(
         &self,
         group_key: &IndexKey,

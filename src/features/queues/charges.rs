@@ -18,8 +18,8 @@ use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 
-/// The bytes that one run of a job may write free of charge. A charge must be sent to every node.
-/// Ordinary jobs stay below this amount, so they cause no such messages.
+/// The bytes that one run of a job may write free of charge. Each charge costs a message to every
+/// node, so the amount is high enough that ordinary jobs are never charged.
 const UNCHARGED_BYTES: u64 = 2048;
 /// Jobs are deferred only if paying off the debt takes at least this long. Each deferral is a
 /// write, so a short deferral would cost more than it saves.

@@ -39,8 +39,9 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// A scan's result is cached for a multiple of the time that the scan took. The first factor
-/// applies to interactive requests. The second applies to the background counts that alarms use.
+/// A scan's result is cached for the scan's duration times a factor. The first factor applies to
+/// interactive requests, for which a user waits. The second applies to the background counts for
+/// alarms.
 const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
 /// An interactive request bypasses the cache if the last scan took no longer than this.
 const FAST_SCAN_THRESHOLD: Duration = Duration::from_millis(200);
@@ -51,8 +52,8 @@ const UNATTENDED_AFTER_MS: u64 = 10 * 60_000;
 /// archives or deletes its dead jobs. A row stores one group of jobs.
 const ROWS_TO_ADVANCE_MAX: usize = 10_000;
 
-/// Even an unchanged partition is rescanned after this time. The rescan finds the dead (permanently
-/// failed) jobs whose retention period has ended.
+/// Even an unchanged partition is rescanned after this time, to find the dead (permanently failed)
+/// jobs whose retention period has ended.
 const RESCAN_AFTER_MS: u64 = 3_600_000;
 
 /// The counts of one partition.

@@ -1,10 +1,10 @@
 //! Handles the requests made by a job that runs in the deployed app. Such a job can call the app's
 //! stateful objects, and can enqueue (*put*) further jobs.
 //!
-//! A group is a sequence of jobs that run in order, and has a size limit. A put into a full group
-//! has two risks. If the put waits for room and the running job belongs to that group, the job
-//! deadlocks. If the put fails, the job may be retried forever, and repeat its earlier puts each
-//! time. A group therefore has a [`Reserve`]: extra room that only puts by jobs may use.
+//! A group is a sequence of jobs that run in order, and has a size limit. When a job puts into a
+//! full group, neither waiting nor failing is safe. Waiting deadlocks if the running job belongs to
+//! that group. Failing may retry the job forever, and each retry repeats the job's earlier puts. A
+//! group therefore has a [`Reserve`]: extra room that only puts by jobs may use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -131,9 +131,9 @@ fn hash_of(value: &impl Serialize) -> Tag {
 }
 
 impl Queues {
-    /// Whether a put into `job`'s group may have to wait for `job` to end, because the group is
-    /// nearly full. For a job that runs in an external worker, the queue is unknown and the group
-    /// cannot be read. The result is then true whenever the job has a group.
+    /// Whether `job`'s group is nearly full, so that a put into it may have to wait for `job` to
+    /// end. The group cannot be read if `job` runs in an external worker, because its queue is then
+    /// unknown. In that case the result is true if `job` has a group at all.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self
             .read_group_row(job)

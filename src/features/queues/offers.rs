@@ -60,9 +60,11 @@ pub(super) struct OfferState {
 }
 
 /// Maps each node to its *home partition*: any one partition whose owner list starts with that
-/// node. The window treats an ungrouped job as part of the home partition of the node that wrote
-/// it, whichever partition the job's key is in. The writing node thus counts as the job's primary
-/// and offers it. This is faster, because the writer can lease the job in one Paxos round.
+/// node.
+///
+/// The node that wrote a job can lease it fastest, in one Paxos round. So that node should be the
+/// job's primary. To achieve this, the window files an ungrouped job under its writer's home
+/// partition, not under the partition of its key.
 ///
 /// The map is empty unless every owner replicates the whole queue.
 type HomePartitions = BTreeMap<NodeId, PartitionId>;
@@ -170,8 +172,8 @@ impl Queues {
             return None;
         }
 
-        // Return early if the local index is incomplete. `update_window` would wait for the index,
-        // while other owners could already offer rows.
+        // With an incomplete local index, `update_window` would wait for the index to be built. Do
+        // not wait, because other owners may already be able to offer rows.
         if !owners.is_indexed_locally {
             return None;
         }

@@ -352,10 +352,10 @@ impl Queues {
             Box::pin(self.control.ensure_format_level(caller, FormatLevel::FOUR)).await?;
         }
 
-        // Audit every command from a console session. For other callers, skip the audit if the
-        // command is a cancellation or comes from the deployed app. Programs may cancel jobs as
-        // often as they enqueue them, which would flood the audit log. The audit entry omits the
-        // group's name, which may be personal data.
+        // Commands from a console session are always audited. So are other commands, except
+        // cancellations and the deployed app's commands. A program may cancel jobs as often as it
+        // enqueues them, which would flood the audit log. The audit entry omits the group's name,
+        // which may be personal data.
         if command != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
             let (action, description) = match command {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),
@@ -412,8 +412,8 @@ impl Queues {
             );
         }
 
-        // Scan from the newest death to the oldest. If a retried job dies again, the scan then does
-        // not visit it a second time.
+        // Scan from the newest death to the oldest. A retried job that dies again is then behind
+        // the scan's position, so it is not retried twice.
         let mut query = Query {
             index_name: DIED_FIELD.to_owned(),
             reverse: true,

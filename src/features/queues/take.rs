@@ -44,9 +44,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// report.
 const NEXT_JOB_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 /// A search normally starts with the owner that has the next ready row, according to the local
-/// replica. That replica may be stale, so every 17th search starts with an owner chosen by
-/// round-robin. That choice is the search number modulo the number of owners, so the period is
-/// prime to make it reach every owner.
+/// replica. That replica may be stale, so every 17th search starts with owner number
+/// `search_number % owners.len()` instead. The period is prime, so that these searches cycle
+/// through all owners.
 const ROUND_ROBIN_PERIOD: u64 = 17;
 
 pub struct TakeOptions {
@@ -111,8 +111,9 @@ impl Drop for WaitingTakeGuard<'_> {
 }
 
 impl Queues {
-    /// Leases jobs that are ready now. A long poll without a `group` gets no jobs here while other
-    /// takes are waiting. It must wait its turn behind those takes, in [`Self::wait_for_jobs`].
+    /// Leases jobs that are ready now. If other takes are already waiting, a long poll without a
+    /// `group` gets no jobs here. For fairness, it must queue behind them in
+    /// [`Self::wait_for_jobs`].
     pub async fn take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -243,8 +244,8 @@ impl Queues {
         }
 
         // Groups are served round-robin: the worker gets a job from the same group only if no other
-        // group is ready. Search up to twice, because a lagging replica may still offer the
-        // finished job's row.
+        // group is ready. A lagging replica may still offer the finished job's row. In that case,
+        // search once more.
         for _ in 0..2 {
             match self
                 .find_candidate_rows(queue, 1, true, &mut Vec::new())
@@ -305,8 +306,8 @@ impl Queues {
     }
 
     /// Waits for jobs and leases them. Call this after [`Self::take`] has found none. Returns no
-    /// jobs once `stop` completes. `stop` never interrupts a lease write, because the leased job
-    /// would have no worker until its lease expired.
+    /// jobs once `stop` completes. `stop` never interrupts a lease write: the write could still
+    /// succeed, and the job would then have no worker until its lease expired.
     pub async fn wait_for_jobs(
         self: &Arc<Self>,
         caller: &Caller,

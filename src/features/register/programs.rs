@@ -174,9 +174,9 @@ impl ProgramDirectory {
         Arc::clone(&cached_list.0)
     }
 
-    /// Refuses a session that has never sent a heartbeat. Enrolling a session adds it to the
-    /// leader's list of programs, as a heartbeat does. Without this check, a caller that lacks the
-    /// permission to send heartbeats could fill that list by enrolling sessions.
+    /// Refuses a session that has never sent a heartbeat. This check is for callers that may not
+    /// send heartbeats. Enrolling adds a session to the leader's list of programs, so such a caller
+    /// could otherwise fill that list.
     pub(super) async fn check_session_is_known(
         &self,
         session: &ProgramSession,

@@ -1,6 +1,6 @@
-//! A register is a set of locks, each identified by an id. Only a lock's holder may save state
-//! under it. A save with an outdated fencing token is refused. This module stores the data of such
-//! saves (*refused states*), and lets an operator restore or discard them.
+//! Stores the data of refused saves (*refused states*), and lets an operator restore or discard
+//! them. A register is a set of locks, each identified by an id. Only a lock's holder may save
+//! state under it, so a save with an outdated fencing token is refused.
 //!
 //! A refused state is stored under the key `HASH/FENCE-DIGEST`, and `FENCE-DIGEST` is its name.
 //! `HASH` is a hash of the id; the id itself could make the key too long. `FENCE` is the fencing

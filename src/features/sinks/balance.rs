@@ -3,8 +3,9 @@
 //! delivered, waiting, parked (set aside for an operator) or dropped.
 //!
 //! The inputs are the log's entry ids and the saved delivery progress, both read from a quorum.
-//! Progress is saved per *segment*: the part of a log for one partition and one hour. The entries'
-//! bodies are not needed, so the report also covers delivered entries that have since been removed.
+//! Progress is saved per *segment*: the part of a log for one partition and one hour. The progress
+//! is kept after delivered entries are removed from the log, so the report covers those entries
+//! too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

@@ -163,9 +163,9 @@ impl SinkService {
             next_cursor.is_none()
         };
 
-        // Before it reads a key, `visit_settled_objects` commits or aborts any Paxos write in
-        // progress. Such a write may have begun before the sink existed, and is then never logged.
-        // If it took effect after the read, the sink would never receive it.
+        // A Paxos write that began before the sink existed is never logged. If such a write took
+        // effect after the copy had read its key, the sink would miss it. So
+        // `visit_settled_objects` commits or aborts any pending write before it reads a key.
         self.kv
             .visit_settled_objects(bucket_id, forward_range("", after), PAGE_KEYS, collect)
             .await?;

@@ -138,10 +138,10 @@ impl<'e> Event<'e> {
     }
 }
 
-/// Returns the time of an event, which is normally the version's timestamp. If that timestamp is
-/// later than the logging time by more than the allowed clock skew, returns the logging time. This
-/// can happen after a write from a node with a fast clock: a key's timestamps never decrease, so
-/// the key's later versions get future timestamps too.
+/// Returns the time of an event, which is normally the version's timestamp. Returns the logging
+/// time instead if the timestamp exceeds it by more than the allowed clock skew. A node with a fast
+/// clock causes such timestamps. They also affect the key's later versions, because a key's
+/// timestamps never decrease.
 fn event_time_ms(change: &LoggedChange) -> u64 {
     let version_time_ms = change.version.written_at_ms();
     let is_in_the_future =

@@ -258,8 +258,8 @@ impl SinkService {
         Ok(())
     }
 
-    /// Fails if a refused id is not in the batch. Such an id is probably mistyped. Confirming the
-    /// batch would then record as delivered the event that the consumer meant to refuse.
+    /// Fails if a refused id is not in the batch. Such an id is probably mistyped. If it were
+    /// ignored, the event that the consumer meant to refuse would be recorded as delivered.
     async fn check_refused_are_in_batch(
         &self,
         sink_name: &str,
@@ -468,9 +468,9 @@ impl SinkService {
         }
 
         if sink_name == SITE_SINK_NAME {
-            // The internal sink that replicates to a linked cluster reads each key's current value
-            // itself. It therefore does not need `fill_in_map_records`, which does that for `map`
-            // buckets.
+            // Skip `fill_in_map_records`, which reads the current values of keys in `map` buckets.
+            // This internal sink replicates to a linked cluster, and reads each key's current value
+            // itself.
             return changes
                 .into_iter()
                 .map(|(entry, _, change)| (entry, change))

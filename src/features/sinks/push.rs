@@ -261,9 +261,9 @@ impl SinkService {
 
             let mut targets: BTreeMap<String, PushTarget> = targets.collect();
 
-            // Run no senders in a cluster that was restored as a copy of another cluster. Such a
-            // copy must not call external servers, so its changes stay in the log. This includes
-            // sinks that target the app, because the app's handlers may call external servers.
+            // A cluster that was restored from another cluster's backup must not call external
+            // servers. So it runs no senders, and its changes stay in the log. Sinks that target
+            // the app are stopped too, because the app may call external servers.
             if state.is_restored_copy() {
                 targets.clear();
             }

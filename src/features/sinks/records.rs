@@ -49,10 +49,10 @@ impl SinkService {
     /// Reads a record twice and merges the results. `writes` are the writes whose events this node
     /// is about to deliver.
     ///
-    /// Two reads ensure that at least one event carries the fully merged record. Suppose that two
-    /// nodes each deliver one of two concurrent writes. Each node's first read ensures that a
-    /// quorum stores that node's write. The node that starts its second read last does so after
-    /// both first reads, and therefore sees both writes.
+    /// The second read ensures that at least one event carries the fully merged record. Suppose
+    /// that two nodes each deliver one of two concurrent writes. After a node's first read, a
+    /// quorum stores that node's write. Whichever node finishes its first read last therefore sees
+    /// both writes in its second read.
     async fn read_record(
         &self,
         bucket: Bucket,

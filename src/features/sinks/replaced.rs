@@ -96,9 +96,9 @@ impl SinkService {
             return Ok(());
         }
 
-        // `bucket` is the id of the restored bucket. This node finds a change log for that id only
-        // once it knows that the restored bucket has replaced the old one. So first catch up with
-        // the Raft leader.
+        // `bucket` is the restored bucket, which has just replaced the old one. Catch up with the
+        // Raft leader, because this node finds the bucket's change log only once it knows of the
+        // replacement.
         self.control.raft.catch_up().await?;
         let view = &self.control.view();
         let log_change = |change| self.kv.log_for_all_sinks(view, bucket, change);

@@ -154,9 +154,10 @@ impl SinkService {
             };
 
             // Wait `TAKEOVER_DELAY_MS` before delivering a newly assigned partition, so that the
-            // previous delivering node can stop and save its progress. For a log that is new to the
-            // backlog, count the delay from `started_at`, this node's start. In that case the delay
-            // only serves to let this node learn which nodes are up.
+            // previous delivering node can stop and save its progress. If the whole log is new to
+            // the backlog, the delay only lets this node learn which nodes are up, so it counts
+            // from this node's start (`started_at`). A partition with a single owner needs no
+            // delay.
             let deliver_from = if backlog.has_log(log.id) {
                 now
             } else {
@@ -234,9 +235,10 @@ impl SinkService {
             .unwrap_or_else(default_limit)
     }
 
-    /// Returns the full logs, which refuse writes. All logs share one size limit. Once it is
-    /// reached, a log is full if it uses at least `limit / number of logs`. If one sink's receiver
-    /// is down and its logs grow, writes to buckets with small logs can therefore continue.
+    /// Returns the logs that are full, and so refuse writes. All logs share one size limit. Once
+    /// their total reaches it, only the logs that use at least `limit / number of logs` are full.
+    /// So if one sink's receiver is down and its log grows, buckets with small logs still accept
+    /// writes.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
         let bytes_max = self.log_bytes_max();
         let bytes_by_log = self.lock_backlog().bytes_by_log().clone();
@@ -354,8 +356,9 @@ impl SinkService {
     async fn run_save_loop(&self) {
         loop {
             self.read_taken_over_progress().await;
-            // Skip the save if the progress was saved recently, for example by a busy push sender.
-            // A save is costly: it writes to every partition that had changes.
+            // Skip the save if another task, such as one that pushes changes to a receiver, has
+            // saved the progress recently. A save is costly: it writes to every partition that had
+            // changes.
             if MonotonicTime::now() >= *self.save_lock.lock().await + SAVE_INTERVAL {
                 self.save_progress().await;
             }

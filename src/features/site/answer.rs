@@ -238,9 +238,9 @@ impl SiteService {
                     .await;
 
                 // Report the unreadable keys as remaining, so that the other site requests them
-                // again. If no object could be read at all, return the error. The other site then
-                // sends `ReportUnmerged`, which removes those keys from the batch of changes that
-                // it has leased.
+                // again. If no key was readable, return the error. The other site then gives up on
+                // these keys for now, and lists them in a `ReportUnmerged` call. Their changes stay
+                // undelivered.
                 let remaining_keys = [remaining_keys, read_failures.keys].concat();
                 match read_failures.error {
                     Some(error) if object_batch.objects.is_empty() => return Err(error),

@@ -77,9 +77,9 @@ impl SiteService {
         })
     }
 
-    /// Requests that the other site run the comparison, and waits for the result. This site cannot
-    /// open a connection to the other site. The request is therefore sent in the reply to the other
-    /// site's next status report.
+    /// Asks the other site to run the comparison, and waits for the result. This site cannot open a
+    /// connection to the other site. So the request is broadcast to this cluster's nodes, and
+    /// whichever node gets the other site's next status report includes the request in its reply.
     async fn request_comparison(&self) -> Result<Vec<BucketDiff>, NodeError> {
         let request_id = random_u64();
         let started_at = time::mono();

@@ -39,10 +39,10 @@ pub(super) struct LinkFlow<'s> {
     /// The lease duration for the next log batch. It is a multiple of the previous batch's transfer
     /// time, so that a lease does not expire on a slow connection.
     lease_duration: Duration,
-    /// The other site's purge floors (how far it has purged tombstones), from its last reply. They
-    /// are sent back with each object batch. If the other site has purged more tombstones since
-    /// that reply, it refuses the batch's values, because one of them could revive a deleted key.
-    /// Used only when sending.
+    /// The other site's purge floors from its last reply. They show how far it had purged
+    /// tombstones, and are sent back with each object batch. If that site has purged more
+    /// tombstones since, it requests the affected keys again, because a value read before the purge
+    /// could revive a deleted key. Used only when sending.
     remote_purge_floors: Option<SitePurgeFloors>,
     /// The id of the log batch that the next fetch confirms. Used only when receiving.
     unconfirmed_batch_id: Option<String>,
@@ -82,8 +82,9 @@ impl<'s> LinkFlow<'s> {
         connection: SiteConnection<'s>,
         is_outgoing: bool,
     ) -> Self {
-        // An upload has a deadline, so sending starts with small batches. A download times out only
-        // when no data arrives, so receiving starts at the full size.
+        // An upload must finish within a fixed time, which a large batch could exceed. So sending
+        // starts with small batches. A download times out only when no data arrives, so receiving
+        // starts at the full size.
         let sizer = if is_outgoing {
             BatchSizer::SLOW_START
         } else {
@@ -348,9 +349,9 @@ impl<'s> LinkFlow<'s> {
         let started_at = time::mono();
         let reply = self.connection.call(call).await;
         match &reply {
-            // The first response to this fetch was lost, perhaps because it was too large, and the
-            // connection retried. The retry's success does not show that the batch size works: the
-            // lost response's changes are still leased, so this reply may be empty.
+            // A response to this fetch was lost, perhaps because it was too large, and a retry
+            // succeeded. Shrink the batches anyway. The retry proves nothing about the size: its
+            // reply may be empty, because the changes in the lost response are still leased.
             Ok(Reply::Objects { .. }) if self.connection.has_lost_response => {
                 self.unconfirmed_batch_id = None;
                 self.shrink_batches(entries_max);

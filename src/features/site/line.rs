@@ -105,9 +105,9 @@ pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, Ad
     let validate = |address: &String| {
         let address = address.trim().trim_end_matches('/');
 
-        // Require HTTPS, except for the local host. `Endpoint::new` accepts only the local host and
-        // the hosts on an allowlist. So pass it a list that contains this host only if the address
-        // uses HTTPS.
+        // Require HTTPS, except for the local host. `Endpoint::new` enforces this rule, because it
+        // accepts only the local host and the hosts in `allowlist`. That list holds the address's
+        // host for HTTPS, and is empty for plain HTTP.
         let allowlist = host_and_port(address)
             .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
         let is_valid = address.len() <= ADDRESS_BYTES_MAX
@@ -192,8 +192,8 @@ impl<'s> SiteConnection<'s> {
     }
 
     /// Sends a call at this site's newest format level. If the other site refuses that level, sends
-    /// the call again at the oldest level. A site that runs an earlier release refuses levels that
-    /// it does not know.
+    /// the call again at `BASE_FORMAT_LEVEL`. A site that runs an earlier release refuses levels
+    /// that it does not know.
     async fn call_with_fallback(
         &mut self,
         call: Call,

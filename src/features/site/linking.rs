@@ -1,6 +1,7 @@
 //! Creates and removes the link to a second site, which is another cluster that replicates chosen
 //! buckets with this one. One site creates an invite, and the other uses it to create the link. The
-//! link's terms are its buckets, its direction and its alarm threshold.
+//! link's settings (`LinkTerms`) are its buckets, its direction and the replication lag that raises
+//! an alarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -281,10 +282,11 @@ impl SiteService {
                 BucketContents::default()
             };
 
-            // An app that was restored from a backup may reuse keys that it wrote after the backup,
-            // for example if it numbers keys with a counter. Linking would then overwrite the
-            // values that the other site holds for those keys. A suspended app poses no such risk,
-            // because it does not run until an admin starts it.
+            // The app (the JavaScript code deployed to this cluster) may write to this bucket.
+            // Restoring this site from a backup also rolls back the app's state, such as a counter
+            // from which it generates keys. The app may then generate keys that the other site
+            // already holds, and overwrite their values. A suspended app cannot do that, because it
+            // does not run until an admin starts it.
             let state = self.control.state();
             let may_overwrite = !may_merge
                 && !state.sections.site_app_state.is_suspended
@@ -342,9 +344,9 @@ impl SiteService {
         Ok(contents)
     }
 
-    /// Requests the other site's offer (the link's terms and buckets). Authenticates with the
-    /// invite's secret, or with the link's secret if that fails. Returns the authenticated
-    /// connection, the link's terms from this site's point of view, and the other site's buckets.
+    /// Requests the link settings and buckets that the other site offers. Tries the invite's secret
+    /// first, and the link's secret if the first is rejected. Returns the connection that
+    /// succeeded, the settings from this site's point of view, and the other site's buckets.
     async fn fetch_offer<'s>(
         &self,
         invite_connection: SiteConnection<'s>,

@@ -296,9 +296,9 @@ impl SiteService {
             }
         }
 
-        // Log the changes for this site's sinks (its outgoing change feeds) before merging. With
-        // the opposite order, a crash between the two steps would lose the log entries. The retry
-        // would find the objects already merged, and so would see no change to log.
+        // Log the changes for this site's sinks (its outgoing change feeds) before merging, except
+        // in `map` buckets. If the merge came first, a crash between the two steps would lose the
+        // log entries: the retry would find the objects already merged, and see no change to log.
         let logged_objects = self
             .log_selected_objects(
                 view,
@@ -338,9 +338,10 @@ impl SiteService {
         merge_result
     }
 
-    /// Validates an object from the other site. Returns `None` if the object could revive a deleted
-    /// value, so that the other site must read it again. That is the case if this site has purged
-    /// tombstones or moved the key's partition since it reported `purge_floors`.
+    /// Validates an object from the other site. Returns `None` if the other site must read the
+    /// object again, because it could revive a deleted value. That risk exists if, since this site
+    /// reported `purge_floors`, it has purged tombstones in the key's partition or moved that
+    /// partition.
     fn validate_object(
         &self,
         view: &View,

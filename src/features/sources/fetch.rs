@@ -87,7 +87,8 @@ impl FileInfo {
     }
 
     /// Whether the file ends with a line break, which shows that its last line was not cut off.
-    /// Returns `None` for gzip files and spreadsheets, whose decoders detect truncation themselves.
+    /// Returns `None` for compressed files and archives, such as gzip files and spreadsheets. Their
+    /// decoders detect truncation themselves.
     pub(super) fn ends_in_newline(&self) -> Option<bool> {
         compressed::unpack_advice(&self.first_bytes)
             .is_none()

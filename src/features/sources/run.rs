@@ -123,8 +123,9 @@ impl Sources {
         let state = self.control.state();
         let (source, task) = state.source(name).ok()?;
 
-        // An unchanged file is normally skipped. It is imported anyway if the bucket has a TTL,
-        // because rows may have expired. A manual run also imports it, to repair the bucket.
+        // An unchanged file is normally skipped, with two exceptions. A bucket with a TTL needs the
+        // import, because its rows may have expired. A manual run always imports the file, so that
+        // an operator can repair the bucket.
         let may_skip_unchanged_file = |bucket: &&Bucket| {
             bucket.definition.ttl_ms.is_none()
                 && task.run.as_ref().is_some_and(|run| !run.is_manual)
@@ -363,10 +364,10 @@ impl Attempt<'_> {
 
         self.import_state.key_count_before_block = None;
 
-        // Recording the import in `imported_file` lets later runs skip an unchanged file. Record it
-        // only if this is the run's first attempt, and any rejected rows were approved. During a
-        // retry, another node's writes from an earlier attempt may still be in flight, and could
-        // change the bucket after this import.
+        // Recording the import in `imported_file` lets later runs skip an unchanged file. Do not
+        // record it if rows were rejected without an operator's approval. Do not record it on a
+        // retry either: writes from an earlier attempt on another node may still be in flight, and
+        // could change the bucket after this import.
         let is_complete_import =
             self.lease.attempt_number == 1 && (self.run.counts.rejected == 0 || is_approved);
 

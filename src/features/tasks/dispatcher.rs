@@ -185,8 +185,8 @@ impl Dispatcher {
     /// Collects the scheduler's pending commands, and commits them. The scheduler repeats a failed
     /// command at the next poll.
     ///
-    /// Skips the commands of each task for which `is_on_hold` returns true. That task's runs stay
-    /// pending, as if the cluster were down.
+    /// Skips the commands of each task for which `is_on_hold` returns true. No run of such a task
+    /// starts, just as if the cluster were down.
     pub(super) async fn poll(&self, wall_ms: u64, is_on_hold: impl Fn(&str) -> bool) {
         if self.tasks().was_ever_used() {
             let mut commands = self

@@ -1,6 +1,6 @@
-//! A ledger is the run history of a scheduled task. Its latest rows are stored in the task's state,
-//! with the task's definition. This module copies those rows into an internal bucket for long-term
-//! storage. To read a ledger, it merges the rows from the state and from the bucket.
+//! A ledger is the run history of a scheduled task. Its latest rows are stored in the `Task`
+//! itself, next to the definition. This module copies those rows into an internal bucket for
+//! long-term storage. To read a ledger, it merges the rows from the `Task` and from the bucket.
 //!
 //! A row's key in the bucket is `TASK-ID/POSITION`, where the position is a string that orders the
 //! task's rows. Copying is idempotent: if two successive Raft leaders copy the same row, they write
@@ -138,7 +138,7 @@ impl TaskService {
             }
         }
 
-        // Remove copied rows from the task's state only once several have accumulated, because each
+        // Remove copied rows from the `Task` only once several have accumulated, because each
         // removal costs a commit.
         if task.ledger_rows.as_slice().len() >= 2 * LEDGER_ROWS_IN_METADATA {
             dispatcher
@@ -162,8 +162,8 @@ impl TaskService {
         limit: usize,
         may_see_output: bool,
     ) -> Result<RunsView, NodeError> {
-        // Read the task's state before the bucket. In the opposite order, both reads could miss a
-        // row that moves from the state to the bucket.
+        // Read the `Task` before the bucket. In the opposite order, both reads could miss a row
+        // that moves from the `Task` to the bucket.
         let task = self.find_task(name).await?;
 
         // For a task that runs on each node, a row's position starts with its scheduled time. A

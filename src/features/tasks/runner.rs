@@ -94,9 +94,9 @@ impl TaskService {
         }
     }
 
-    /// Whether the task is on hold, and so must not run. Tasks are held only in a cluster that was
-    /// restored as a copy of another cluster. The hold ends when an operator promotes the copy to
-    /// replace the original.
+    /// Whether the task is on hold, and so must not run. This happens only in a cluster that was
+    /// restored from a backup as a copy of another cluster. The hold ends when an operator promotes
+    /// the copy to replace the original.
     fn is_on_hold(&self, name: &str) -> bool {
         let state = self.control.state();
         state
@@ -196,9 +196,9 @@ impl TaskService {
         }
     }
 
-    /// Renews the attempt's lease until the attempt is over. If there is no Raft leader to renew
-    /// the lease, this function keeps trying, and the attempt keeps running. The attempt's result
-    /// is still accepted, unless another node has taken over the run.
+    /// Renews the attempt's lease until the attempt is over. While there is no Raft leader,
+    /// renewals fail and are retried, and the attempt keeps running. Its result is still accepted
+    /// afterwards, unless another node has taken over the run.
     async fn keep_renewing_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
@@ -327,8 +327,8 @@ impl TaskService {
             self.record_connect_result(name, stream.as_ref().err());
             let stream = stream?;
 
-            // Verify the lease by renewing it. This machine may have been suspended since it
-            // acquired the attempt.
+            // Verify the lease by renewing it. The lease may have expired if this machine was
+            // suspended after acquiring it.
             self.renew_attempt(name, lease.fence)
                 .await
                 .map_err(|_renew_error| CallSetupError::LeaseLost)?;

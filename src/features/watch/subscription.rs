@@ -122,8 +122,9 @@ impl Subscription {
 
     /// The id of the last event that this subscription returned.
     pub fn last_event_id(&self) -> EventId {
-        // Hash the prefix into the id, so that a client cannot resume with a different prefix. Such
-        // a client has not read the keys under the new prefix, and needs a reset event.
+        // Hash the prefix into the id, so that the id cannot resume a stream with a different
+        // prefix. A client that changes its prefix has not read the keys under the new one, so it
+        // must get a reset event.
         let stream_id = self.attachment.as_ref().map_or(0, |(watched_bucket, _)| {
             xxh3_64_with_seed(&self.prefix, watched_bucket.watch_id)
         });

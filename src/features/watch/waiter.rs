@@ -114,9 +114,9 @@ impl Drop for KeyWaiter {
     fn drop(&mut self) {
         let mut clients = self.watched_bucket.clients.lock();
 
-        // Drop the receiver now, while the lock is held, by replacing it with a dummy. This ensures
-        // that the last of several concurrently ending waiters sees a receiver count of zero, and
-        // removes the channel.
+        // Drop the receiver while the lock is held, by replacing it with a dummy. Otherwise two
+        // waiters that end concurrently could each still count the other's receiver, and neither
+        // would remove the channel.
         drop(std::mem::replace(
             &mut self.latest_read,
             watch::channel(None).1,

@@ -91,7 +91,7 @@ pub(super) fn count_refused_operation(
     }
 }
 
-/// Classifies why a token was refused. Returns `None` if no cause applies. An example is the code
+/// Classifies why a token was refused. Returns `None` for any other refusal, such as the code
 /// `device_blocked`: an admin has blocked that device on purpose.
 fn token_refusal_cause(code: &str, credential: &PresentedCredential) -> Option<RefusalCause> {
     match (code, credential) {
@@ -128,8 +128,8 @@ fn is_routine_error(status: StatusCode, code: &str) -> bool {
             // A write would move a bounded counter out of its range. That is comparable to a failed
             // precondition.
             | "too_low" | "too_high"
-            // Another client holds the requested id (a lock in a register bucket). Clients may try
-            // to acquire an id just to learn who holds it.
+            // Another client holds the requested lock. Clients may try to acquire a lock just to
+            // learn who holds it.
             | "held"
             // Failures of the deployed JavaScript app raise a separate alarm.
             | "app_failed"

@@ -58,9 +58,10 @@ impl WebPort {
     ) -> Option<Self> {
         let node = server.node.clone()?;
 
-        // Two listeners with overlapping addresses cannot share a port, so only the first of them
-        // is kept. The sort order is: wildcard addresses first and loopback addresses last, then
-        // HTTPS before HTTP, then IPv6 before IPv4.
+        // Choose the IP addresses on which to open the web port. Overlapping addresses, such as
+        // `0.0.0.0` and `127.0.0.1`, cannot share a port, so keep only the first in this order:
+        // wildcard addresses first and loopback addresses last, then HTTPS before HTTP, then IPv6
+        // before IPv4.
         let mut candidate_addresses = Vec::from_iter(
             listeners
                 .iter()

@@ -1,6 +1,7 @@
 //! Signs users in on the web port, which serves the pages of the deployed app. The sign-in reuses
-//! the session of the admin console: browsers send a host's cookie to all ports of that host. So no
-//! password is typed on an origin where the app's scripts run.
+//! the session of the admin console: browsers send a host's cookie to all ports of that host. Users
+//! therefore never type a password on an origin where the app's scripts run. The browser takes this
+//! route:
 //!
 //! ```text
 //! private page, 401 -> console /sign-in/app (-> /sign-in) -> /_ringfort/return -> the page
@@ -266,8 +267,9 @@ pub fn return_url(
         listener.listen.address.port()
     })?;
 
-    // The session cookie is valid only for the console's scheme and host. If the app's pages use a
-    // different scheme or host, link directly to the page. The page then starts its own sign-in.
+    // `RETURN_PATH` fails without the session cookie, which is valid only for the console's scheme
+    // and host. If the app's pages use a different scheme or host, link directly to the page. The
+    // page then starts its own sign-in.
     let settings = node.configuration.current();
     let needs_sign_in = match settings.web.host() {
         Some(host) => host::url_safe_host(headers, uri)

@@ -1,7 +1,6 @@
-//! Merges each foreign object into the copies on a write quorum of its key's owners (replicas). An
-//! *object* is a key's whole stored state, with its causal history. A *foreign* object comes from a
-//! backup, or from a linked cluster at a second site. The node that coordinates the merge need not
-//! be an owner.
+//! Stores *foreign* objects, which come from a backup or from a linked cluster at a second site. An
+//! *object* is a key's whole stored state, with its causal history. Each is merged into the copies
+//! on a write quorum of the key's owners (replicas). This node need not be an owner.
 
 use std::collections::BTreeMap;
 
@@ -28,9 +27,9 @@ const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 pub struct ForeignObject {
     pub key: IndexKey,
     pub object: Object,
-    /// The partition's purge floor in this cluster, from before the object was read from its
-    /// source. The floor is a number that rises with each tombstone purge. An owner whose floor is
-    /// now higher refuses the object, because merging the object could resurrect a deleted value.
+    /// The partition's *purge floor* is a number that rises with each tombstone purge. This is its
+    /// value in this cluster just before the object was read from its source. An owner with a
+    /// higher floor refuses the object, because the merge could resurrect a deleted value.
     pub purge_floor: u64,
 }
 

@@ -1,9 +1,9 @@
 //! Collects requests into batches. The first request opens a batch, and that request's caller must
 //! start the batch. Later requests join the batch until it starts.
 //!
-//! Sending a message costs as much as handling several requests. A batch therefore waits until most
-//! of the recently active clients have added a request, like the journal's group commit. A single
-//! client does not wait.
+//! Sending a message costs as much as handling several requests. So, as in a group commit, a batch
+//! waits until most of the recently active clients have added a request. A single client does not
+//! wait.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -151,9 +151,9 @@ impl<T> NewBatch<T> {
             .fetch_add(requests.len(), Ordering::Relaxed)
             + requests.len();
 
-        // The estimated client count normally decays slowly. If this batch got fewer than
-        // `target_len` requests, the load has fallen, so the estimate drops to the batch's length
-        // at once.
+        // Update the estimated client count. If this batch got fewer than `target_len` requests,
+        // the load has fallen, so drop the estimate to the batch's length. Otherwise let it decay
+        // slowly.
         let decay_estimate = |client_count: usize| {
             if requests.len() < batch.target_len {
                 requests.len()

@@ -167,9 +167,9 @@ pub(crate) struct CoordinatedRead {
     /// the repair, because the object could resurrect a deleted value.
     purge_floor: u64,
     state_machine: Read,
-    /// Whether this read measures which owners are fastest. Only a read that was sent to all owners
-    /// does so. The owners that respond before the client gets its result are recorded as fast, and
-    /// later reads prefer them.
+    /// Whether this read measures which owners are fastest, so that later reads can prefer them.
+    /// Only a read that was sent to all owners does so. An owner counts as fast if it responds
+    /// before the client gets its result.
     is_sampling_latency: bool,
     /// The highest view index among the owners that refused the read as stale.
     newest_view_index: u64,
@@ -263,9 +263,9 @@ impl CoordinatedRead {
         }))
     }
 
-    /// Whether the read must still be driven. A read ends early if its client disconnects before
-    /// getting the result. Such reads could pile up if they kept running, because the limit on
-    /// concurrent requests counts only connected clients.
+    /// Whether the read must keep running. It ends early if its client disconnects before getting
+    /// the result. Abandoned reads could otherwise pile up, because the limit on concurrent
+    /// requests counts only connected clients.
     fn has_work(&self) -> bool {
         !self.state_machine.is_done()
             && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)

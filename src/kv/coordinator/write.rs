@@ -66,9 +66,9 @@ impl Keys {
         &self,
         request: &WriteRequest,
     ) -> Result<LocalWrite, NodeError> {
-        // An `lww` write needs a correct timestamp, so wait until this node has reached a peer and
-        // verified its clock. Without the wait, the write would get no quorum, but would still be
-        // stored here and replicated later, possibly with a wrong timestamp.
+        // An `lww` write needs a correct timestamp, so wait until this node has verified its clock
+        // against a peer. A write that needs other owners cannot succeed before then anyway. It
+        // would only be stored here, possibly with a wrong timestamp, and be replicated later.
         let needs_other_owners = || {
             self.view()
                 .bucket_info(request.key.bucket())
@@ -214,9 +214,9 @@ impl Keys {
             return Ok(MintRule::Always);
         }
 
-        // W and R are the sizes of the write and read quorums. With W >= R, a write that cannot get
-        // a read quorum cannot get a write quorum either. Requiring the read makes such a write
-        // fail before it has any effect.
+        // Decide whether the write fails if the read does. W and R are the sizes of the write and
+        // read quorums. With W >= R, a write without a read quorum has no write quorum either.
+        // Requiring the read makes such a write fail before it has any effect.
         let view = self.view();
         let quorum_sizes = view
             .bucket_info(key.bucket())
@@ -620,8 +620,8 @@ impl CoordinatedWrite {
     }
 
     /// Recreates the version with a timestamp above `stamp_to_beat`, the timestamp of a version on
-    /// another owner. That version may have been written before this write, by a node whose clock
-    /// is ahead. It must therefore not win.
+    /// another owner. That version must not win: it may be an older write, timestamped by a clock
+    /// that was ahead.
     ///
     /// Gives up if the write has a condition, or if the client may have stopped waiting. A client
     /// that stopped waiting may have sent a newer write, which this write must not replace.
@@ -632,8 +632,8 @@ impl CoordinatedWrite {
             || self.request.update.condition != Condition::None;
 
         // Recreate the version only if this node is still an owner. A former owner may have dropped
-        // its copy of the key, and would now store a new one. That copy would never be removed, and
-        // would block the purge of the key's tombstone.
+        // its copy of the key already, so a copy stored now would never be removed. That copy would
+        // block the purge of the key's tombstone.
         let is_owner = kv.owns(&self.request.key);
 
         let WriteRequest { key, update, .. } = &self.request;
@@ -720,9 +720,9 @@ impl CoordinatedWrite {
             self.view = Arc::clone(view);
             self.update_log_entry(kv);
 
-            // Read the object again in the new epoch. New owners do not know the earlier purge
-            // floors, so they could not refuse an object that was read before a purge. If this
-            // node's journal refused the write, nothing is resent.
+            // Read the object again in the new epoch, because the earlier read may predate a purge.
+            // New owners could not detect that, because they do not know the earlier purge floors.
+            // If this node's journal refused the write, nothing is resent.
             if let Some(object) = self.reload_object(kv) {
                 self.state_machine
                     .restart(quorums, object, MonotonicTime::now().as_millis());

@@ -34,9 +34,9 @@ const ROWS_BYTES_MAX: usize = 512 * 1024;
 /// The memory for values that are read ahead, divided equally among the prefetched keys. A value
 /// that exceeds its share is dropped, and read again when the scan reaches it.
 const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
-/// The minimum number of keys per fetch in a bucket that is partitioned by key prefix. In such a
-/// bucket, consecutive keys often lie in the same partition, so small fetches would have to be
-/// repeated often. The minimum does not apply to the first fetch from each partition.
+/// The minimum number of keys to fetch from a partition at a time, if the bucket is partitioned by
+/// key prefix. Consecutive keys then often lie in one partition, which would need many small
+/// fetches. The minimum does not apply to a partition's first fetch.
 const PREFIX_FETCH_LEN_MIN: usize = 32;
 
 /// Describes what a [`LocalScan`] reads.
@@ -62,8 +62,8 @@ pub struct ScanBatch {
 pub struct LocalScan {
     kv: Keys,
     spec: ScanSpec,
-    /// The snapshot's data. It is held only during [`Self::next_batch`], so that a stalled reader
-    /// cannot keep a released snapshot on disk.
+    /// The data of the snapshot `spec.snapshot_id`. It is held only during [`Self::next_batch`], so
+    /// that a stalled reader cannot keep a released snapshot on disk.
     snapshot_data: Option<Arc<LocalSnapshot>>,
     /// The number of keys that are fetched from a partition at a time.
     fetch_len: usize,
@@ -408,9 +408,9 @@ impl Keys {
             limit,
             detail,
         } = request;
-        // Limit the length of the bounds, because they are copied for each partition. A correct
-        // sender never exceeds these limits: it truncates a longer `after_key`, and sends no
-        // request for a longer prefix.
+        // Limit the lengths of `prefix` and `after_key`, because they are copied for each
+        // partition. A correct sender never exceeds these limits: it truncates a longer
+        // `after_key`, and sends no request for a longer prefix.
         if prefix.0.len() > KEY_BYTES_MAX || after_key.0.len() > KEY_BYTES_MAX + 1 {
             return into_peer_response(Err(PeerError::TooLarge));
         }

@@ -27,9 +27,9 @@ pub struct JoinedWalk {
     order: WalkOrder,
 }
 
-/// How many rows an unordered walk (see [`JoinedWalk::in_any_order`]) reads in key order, before it
-/// switches to one partition at a time. A small bucket never reaches the switch. It thus takes one
-/// round of requests, instead of one round for each of the 256 partitions.
+/// An unordered walk (see [`JoinedWalk::in_any_order`]) reads this many rows in key order, and then
+/// continues one partition at a time. A small bucket thus needs only one round of requests, instead
+/// of one for each of the 256 partitions.
 const INITIAL_KEY_ORDER_ROWS: usize = 4000;
 
 enum WalkOrder {

@@ -248,9 +248,9 @@ impl Walk {
             }
 
             if can_continue {
-                // Confirm the rows of a strong bucket through Paxos. Rows from a snapshot are not
-                // confirmed: the value with the highest accepted ballot wins, as it would if Paxos
-                // recovered from a power cut at the time of the snapshot.
+                // Confirm the rows of a strong bucket through Paxos, unless they come from a
+                // snapshot. In a snapshot, the value with the highest accepted ballot wins. Paxos
+                // would recover that same value after a power cut at the time of the snapshot.
                 if attempt.kind.is_strong() && self.snapshot.is_none() {
                     self.confirmed_rows = Box::pin(self.take_confirmed_rows(&mut attempt))
                         .await?

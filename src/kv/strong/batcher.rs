@@ -114,9 +114,11 @@ impl VoteBatcher {
     }
 }
 
-/// Sends a batch, and passes each vote to its requester. Also records failing owners and rejected
-/// accepts in `promises`, the cache that lets a proposal skip the prepare round. The proposer
-/// cannot record them, because it often ends before the last vote arrives.
+/// Sends a batch, and passes each vote to its requester.
+///
+/// Also updates `promises`, the cache that lets a proposal skip the prepare round: it records which
+/// owners fail, and revokes a key's promise if an owner rejects an accept request. The proposer
+/// cannot do this itself, because it often ends before the last vote arrives.
 async fn send_batch(
     acceptor: &Arc<Acceptor>,
     requests: &[VoteRequest],

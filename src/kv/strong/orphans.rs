@@ -1,7 +1,6 @@
-//! Releases an orphaned job of a job queue. A worker's request to take a job may time out, and
-//! still be chosen by Paxos later. The job is then leased to a worker that never received it. If
-//! the job belongs to a group whose jobs run in order, it would block the later ones until the
-//! lease ends.
+//! Releases an *orphaned* job: a queued job that is leased to a worker that never received it. This
+//! happens if the worker's request for a job times out, but Paxos still chooses it later. In a
+//! group of jobs that run in order, the orphan would block the later jobs until its lease ends.
 
 use std::sync::Arc;
 use std::time::Duration;

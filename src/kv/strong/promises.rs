@@ -13,16 +13,17 @@ use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::paxos::promise::Promise;
 use ringfort_store::cache_size;
 
-/// The cache's capacity: enough for about 70,000 entries whose `CachedPromise::cell` is `None`.
+/// The cache's capacity: enough for about 70,000 entries that hold no copy of the key's Paxos
+/// state.
 const CACHE_BYTES: u64 = 16 << 20;
 /// The bytes that the cache needs for an entry, in addition to its key and its Paxos state.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// A copy of the key's encoded Paxos state (its cell), and the copy's expiry time. `None` if
-    /// this node is an owner (replica) of the key. An owner reads the cell from its store, where it
-    /// also sees most competing proposals.
+    /// An encoded copy of the key's Paxos state, and the copy's expiry time. `None` if this node is
+    /// an owner (replica) of the key. An owner reads the state from its own store, which is fresher
+    /// because other nodes' proposals usually update it.
     pub(super) cell: Option<(Vec<u8>, MonotonicTime)>,
 }
 
@@ -81,10 +82,9 @@ impl PromiseCache {
         }
     }
 
-    /// Forces a prepare round for the key's next proposal. Call this when an owner has promised a
-    /// higher ballot than the cached one. That owner would otherwise reject all of this node's
-    /// writes to the key, even though they may succeed on the other owners. The prepare round
-    /// raises this node's ballot.
+    /// Forces a prepare round for the key's next proposal, which raises this node's ballot. Call
+    /// this when an owner has promised a higher ballot than the cached one. With the cached ballot,
+    /// writes may still succeed on the other owners, but that owner would reject every one of them.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, PromiseEntry::Revoked);
     }

@@ -131,9 +131,9 @@ struct KeyQueue {
     was_contended: bool,
     /// The owners whose last vote was a failure.
     failing_owners: Owners,
-    /// The highest Raft log index of the cluster configuration among the owners that refused a
-    /// proposal as outdated. Before the next proposal, this node waits up to `CHECK_INTERVAL` for
-    /// its own configuration to reach that index.
+    /// An owner that refuses a proposal as outdated reports the Raft log index of its cluster
+    /// configuration. This is the highest such index. Before the next proposal, this node waits up
+    /// to `CHECK_INTERVAL` for its own configuration to reach it.
     required_view_index: u64,
 }
 
@@ -484,10 +484,10 @@ impl KeyQueue {
         }
 
         let is_owner = owners.contains(&self.strong.cluster.identity.node);
-        // A non-owner also caches a copy of the key's Paxos state (cell). A competing proposal can
-        // make the copy stale, and a proposal built on it is then rejected. The retry must prove
-        // that the rejected proposal had no effect, using the owners' record of the competing
-        // proposal. The owners keep that record for a limited time, so the copy must expire first.
+        // A non-owner has no replica, so it caches a copy of the key's Paxos state (cell). If a
+        // competing proposal makes the copy stale, a proposal built on the copy is rejected. Its
+        // retry must then prove that it had no effect, and needs the owners' deduplication records
+        // for that. Those records expire, so the copy must expire before them.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),

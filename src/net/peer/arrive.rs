@@ -1,9 +1,9 @@
 //! Accepts incoming connections on the peer port, and classifies them. A connection is a *lane* (a
 //! peer's channel for one class of traffic), a join request or a crash report. A join request comes
-//! from a *guest*, a machine without a certificate. Both sides first send a *Hello* message with
-//! their protocol versions and the connection's purpose. Until the Hellos are exchanged, the
-//! connection is *unidentified*, and can only perform the handshake. Unidentified connections are
-//! limited in number, duration and frame size.
+//! from a *guest*, a machine without a certificate. After the TLS handshake, both sides send a
+//! *Hello* message with their protocol versions and the connection's purpose. Until then, the
+//! connection is *unidentified*. Unidentified connections are limited in number, duration and frame
+//! size.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -342,8 +342,8 @@ impl UnidentifiedCaller {
             && !shared.inbox.is_key_trusted(&self.presented_certificates)
         {
             // Check for a removal even though the key is untrusted. The caller may have been
-            // removed before this node pinned (recorded) its key, and must still learn of its
-            // removal.
+            // removed before this node pinned (recorded) the caller's key. It must still be told
+            // that it was removed.
             return Err(match shared.inbox.removal_reason(node) {
                 Some(removal_reason) => (
                     TransportEvent::NotAdmitted,

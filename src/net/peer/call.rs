@@ -12,12 +12,11 @@ use crate::wire::Lane;
 use ringfort_base::time;
 
 /// The step by which a call's timeout is extended on the bulk lane (the connection for large
-/// transfers). The timeout is extended only if part of a long frame was transferred within this
-/// same duration. A frame is long if it takes several socket reads.
+/// transfers). A step is granted only if a long frame has made progress within the last
+/// `TIMEOUT_EXTENSION`. A frame is long if it takes several socket reads.
 const TIMEOUT_EXTENSION: Duration = Duration::from_millis(1500);
-/// The limit on the sum of all extensions. It is generous. For example, four partitions may be
-/// transferred at once over a 1 Mbit/s link. Sending one batch of each takes only a seventh of this
-/// time.
+/// The limit on the sum of a call's extensions. It is generous: if four partitions are transferred
+/// at once over a 1 Mbit/s link, one batch of each takes only a seventh of this time in total.
 const TOTAL_EXTENSION_MAX: Duration = Duration::from_secs(120);
 
 pub(super) struct PendingCall {

@@ -65,7 +65,8 @@ impl CrashReportReceiver {
         };
         handshake_slot.release();
 
-        // Large frames are safe here: the caller is authenticated and concurrency is limited.
+        // Allowing large frames is safe here: the caller is authenticated and concurrency is
+        // limited.
         self.stream.reader.allow_large_frames();
         let frame = match self.stream.reader.next().await {
             Ok(frame) if frame.kind == FrameKind::Request => frame,

@@ -34,9 +34,9 @@ const REDIAL_DELAY_MAX: Duration = Duration::from_secs(2);
 /// How long a connection may be silent before it is pinged.
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The delay between the process-wide timer tick and a ping. All periodic tasks wake on that tick.
-/// A ping sent at the same moment would wait for their work, which would inflate the measured
-/// round-trip time.
+/// All periodic tasks of the process wake on a shared timer tick, and a ping is sent this long
+/// after it. A ping sent on the tick itself would wait for those tasks, which would inflate the
+/// measured round-trip time.
 const PING_DELAY_AFTER_TICK: Duration = Duration::from_millis(20);
 
 /// The lane on which round-trip times are measured. Its messages are small and never wait for a
@@ -445,7 +445,7 @@ fn handle_frame(
 }
 
 /// Pings the peer when the lane is idle. If `measures_round_trips`, also pings while the lane has
-/// traffic. Returns when the peer has been silent for too long.
+/// traffic. Runs until the peer has been silent for `PEER_SILENCE_MAX`.
 async fn send_pings(outgoing_lane: &OutgoingLane, measures_round_trips: bool) {
     let mut idle_time = Duration::ZERO;
     while idle_time < PEER_SILENCE_MAX {

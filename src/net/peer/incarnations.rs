@@ -49,7 +49,7 @@ impl IncarnationTracker {
         is_admitted
     }
 
-    /// Returns when `incarnation` stops being the current one. Never returns if `incarnation` is
+    /// Waits until `incarnation` stops being the current one. Never returns if `incarnation` is
     /// `None`.
     pub(super) async fn wait_until_replaced(&self, incarnation: Option<Incarnation>) {
         let Some(incarnation) = incarnation else {

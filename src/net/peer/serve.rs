@@ -29,8 +29,8 @@ use ringfort_base::tick;
 /// The limit on running requests per peer and lane. It is twice the sender's limit on pending
 /// calls, because a request keeps running after its caller has abandoned it.
 pub(crate) const PEER_REQUESTS_MAX: usize = 4096;
-/// The limit on the total size of the running requests per peer and lane. It exceeds the sending
-/// node's limit on the total size of its concurrent client requests.
+/// The limit on the total size of the running requests per peer and lane. It is larger than the
+/// total size of the client requests that the peer may handle at once.
 const PEER_REQUEST_BYTES_MAX: usize = 96 * 1024 * 1024;
 
 /// The state of one incoming lane of a peer. It outlives the individual connections.
@@ -280,14 +280,14 @@ async fn run_connection(
     disconnect
 }
 
-/// Returns when the peer has been silent for twice `PEER_SILENCE_MAX`. The peer, which dialled the
+/// Waits until the peer has been silent for twice `PEER_SILENCE_MAX`. The peer, which dialled the
 /// connection, detects silence first, after only `PEER_SILENCE_MAX`.
 ///
 /// On a slow link, the peer's pings wait behind a long frame (one that takes several socket reads).
 /// The peer would then receive no pongs, and consider this node dead. So while a long frame is
-/// arriving, this function sends an unsolicited pong in each interval in which this node has queued
-/// no other frame. It sends none on the lane that measures round-trip times, because extra pongs
-/// would distort the measurement.
+/// arriving, this function sends an unsolicited pong once per ping interval, unless another frame
+/// was queued in that interval. It sends none on `ROUND_TRIP_LANE`, where extra pongs would distort
+/// the measured round-trip times.
 async fn wait_for_silence(receive_activity: &ReceiveActivity, connection: &Connection, lane: Lane) {
     while receive_activity.idle_time() < 2 * PEER_SILENCE_MAX {
         tick::next(PEER_PING_INTERVAL).await;

@@ -220,8 +220,8 @@ pub(super) struct ReceiveActivity {
     /// The time of the last arrival, in microseconds since `created_at`. 0 means never.
     last_arrival_us: AtomicU64,
     /// When a long frame was last in transit, in microseconds since `created_at`. A frame is long
-    /// if receiving it takes several reads. Outgoing long frames count too, because the peer
-    /// reports that it is still receiving them.
+    /// if receiving it takes several reads. The time is also updated when the peer reports that it
+    /// is still receiving a long frame from this node.
     last_long_frame_us: AtomicU64,
 }
 

@@ -7,9 +7,9 @@ use crate::wire::{EncodedMessage, Lane};
 /// The limit on queued frames per peer and lane (class of traffic). The value is several times the
 /// number of client requests that a node runs concurrently.
 const PEER_QUEUE_FRAMES_MAX: usize = 8192;
-/// The limit on queued bytes per peer and lane. It equals eight frames of the maximum size, which
-/// is about what a slow disk writes in one second. A larger message is accepted only if the queue
-/// is empty.
+/// The limit on queued bytes per peer and lane. It holds eight frames of the maximum size, which is
+/// about what a slow disk writes in one second. A message above the limit is accepted only if the
+/// queue is empty.
 const PEER_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The limit on queued bytes for the gossip lane, whose frames are small and soon stale.
 const GOSSIP_QUEUE_BYTES_MAX: usize = 256 * 1024;
@@ -70,8 +70,8 @@ impl SendBuffer {
         &mut self,
         message: &EncodedMessage<'_>,
     ) -> Result<(u64, usize), BufferFull> {
-        // A buffer that drops old frames must refuse a message that spans several frames. Frames
-        // are dropped one at a time, which could leave an incomplete message in the buffer.
+        // With `drops_oldest`, refuse a message that spans several frames. Frames are dropped one
+        // at a time, so the start of such a message could be dropped while its rest is sent.
         if self.drops_oldest && message.spans_frames() {
             return Err(BufferFull);
         }

@@ -15,8 +15,8 @@ use ringfort_proto::control::trust::{VOUCHERS_MAX, Voucher};
 /// proved that the peer holds its private key.
 ///
 /// The rest are the peer's admission chain. Each is a `Voucher`: a certificate for a node's key,
-/// signed by the member that admitted that node. If the peer's key is not pinned yet, the chain can
-/// prove it by leading to a pinned key.
+/// signed by the member that admitted that node. A key that is not pinned yet is accepted if the
+/// chain leads from it to a pinned key.
 #[derive(Debug)]
 pub struct PresentedCertificates(Vec<Certificate>);
 

@@ -159,8 +159,8 @@ pub(super) fn drop_disputed_buckets(
 }
 
 /// Drops the disputed buckets and closes the store. The removals are not journaled, so a journal
-/// replay would restore the data. Closing writes a checkpoint, which prevents that replay. This
-/// function therefore fails if closing fails.
+/// replay would restore the data. Closing the store writes a checkpoint, which prevents that
+/// replay. A failure to close is therefore an error.
 fn drop_and_close(store: &DiskStore, first_bucket_number: u32) -> io::Result<()> {
     let drop_result = drop_buckets(store, first_bucket_number);
     store.close();

@@ -4,9 +4,8 @@
 //!
 //! A single-node cluster refuses to start, because no peer has the lost data (ADR 8). A member of a
 //! larger cluster continues if each of its partitions also has a replica on another node. The
-//! member records the loss, renames the damaged files and salvages their intact parts. It then
-//! refills, which means that it copies the lost data back from its peers (see
-//! `cluster::durability`).
+//! member records the loss, renames the damaged files and salvages their intact parts. The module
+//! `cluster::durability` then resyncs ("refills") the lost data from the peers.
 //!
 //! If the node is killed midway, the next start finds the recorded loss and finishes the work.
 
@@ -31,8 +30,8 @@ use ringfort_store::repair::journal::{JournalRepair, finish_replacement};
 /// Opens the marks file and the durability file. The durability file (`journal/memory`) records how
 /// far each journal was synced, and any data loss.
 ///
-/// If the marks file is damaged or missing and peers can refill this node, records a data loss and
-/// starts with an empty marks file.
+/// If the marks file is damaged or missing, and peers hold replicas of this node's data, records a
+/// data loss and starts with an empty marks file.
 pub(crate) fn open_durability_and_marks_files(
     dir: &DataDir,
     identity: &Identity,
@@ -122,8 +121,8 @@ fn record_loss(durability_file: &DurabilityFile, reason: String) -> Result<(), N
         })
 }
 
-/// Opens the store. If files are damaged and peers can refill this node, sets those files aside and
-/// continues.
+/// Opens the store. If its journal or index is corrupt, and peers hold replicas of this node's
+/// data, records a data loss and continues with the salvaged data.
 pub(crate) fn open_store(
     dir: &DataDir,
     identity: &Identity,
@@ -163,9 +162,9 @@ pub(crate) fn open_store(
     Ok((store, recovery_report))
 }
 
-/// Closes the gaps (key ranges that the index may have lost) for the buckets that have a replica on
-/// another node, because the refill restores that data. Buckets without another replica keep their
-/// gaps.
+/// A gap is a key range that the index may have lost. Clears the gaps of the buckets that have a
+/// replica on another node, because the resync from peers restores that data. Buckets without
+/// another replica keep their gaps.
 fn close_refillable_gaps(
     store: &DiskStore,
     state: &State,

@@ -10,10 +10,10 @@ use ringfort_store::marks::MarksFile;
 /// an old copy. The unit is milliseconds, so that two nodes with the same id are ordered correctly
 /// even if one starts just after the other.
 ///
-/// If the directory was restored and the clock was also set back, the number may be too low. The
-/// peers then remember a higher number from an earlier run, and treat this node as a duplicate
-/// until that run has been silent for a minute. They also send the higher number to this node, so
-/// that it can restart above it (see `Restarts::restart_above_incarnation`).
+/// If the directory was restored and the clock was also set back, the number may be lower than that
+/// of an earlier run. The peers then treat this node as a duplicate of that run, until that run has
+/// been silent for a minute. They also send this node the earlier number, so that it can restart
+/// with a higher one (see `Restarts::restart_above_incarnation`).
 pub(super) fn next_number(marks: &MarksFile) -> u64 {
     let previous_plus_one = marks.read(|marks| marks.last_incarnation).saturating_add(1);
     previous_plus_one.max(WallTime::now().as_millis())

@@ -60,8 +60,8 @@ pub(super) async fn change_cluster(
     let join_outcome = join::join(&staging_dir, token, joining_machine)
         .await
         .inspect_err(|error| {
-            // `JoinError::Identity` is a disk error, so keep the token for a retry. The supervisor
-            // process will restart the node, which then tries to join again.
+            // Keep the token only after a disk error (`JoinError::Identity`). The supervisor
+            // process then restarts the node, which tries to join again.
             if !matches!(error, JoinError::Identity(_)) {
                 remove_token_file(dir);
             }
@@ -99,8 +99,9 @@ pub(super) fn finish_cluster_change(dir: &DataDir) -> Result<(), NodeOpenError> 
     }
 
     // Remove the staged files before the abandoned identity file. In the reverse order, a crash in
-    // between would make the change look uncommitted, and the next start would keep the nonce. A
-    // clone of this data directory could then repeat the request and be admitted as this node.
+    // between would make the change look uncommitted, and the next start would keep the nonce. With
+    // that nonce, a clone of this data directory could repeat the join request and be admitted as
+    // this node.
     clear_dir(&staging_dir, |_| false).map_err(io_error)?;
     fs::remove_file(identity_dir.join(ABANDONED_IDENTITY_FILE))
         .and_then(|()| sync_dir(&identity_dir))

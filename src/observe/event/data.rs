@@ -110,9 +110,10 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
     }
 }
 
-/// Whether to create an event for a run. A run has three row counts: added, changed and removed. It
-/// is reported if any of them is more than three times the highest such count among the earlier
-/// runs of the same hour. So the hour's first run with any change is always reported.
+/// Whether to create an event for a run. Compares each of its row counts (added, changed and
+/// removed) with that count's maximum among the earlier runs of the same hour. The run is reported
+/// if any count is more than three times its maximum. The maximum starts at 0, so the hour's first
+/// run that changes a row is always reported.
 fn should_report(run: &Run, earlier_runs: &[Run]) -> bool {
     let row_counters: [fn(&Run) -> u64; 3] = [
         |run| run.counts.added,

@@ -31,8 +31,8 @@ pub struct Filter {
     search: LineSearch,
     phrase: Phrase,
     regex: Option<meta::Regex>,
-    /// Searches JSON-encoded lines for the longest word of `phrase`. An ASCII line without that
-    /// word cannot match, so it is skipped without being parsed.
+    /// Searches JSON-encoded lines for the longest word of `phrase`. If a line is pure ASCII and
+    /// lacks that word, it cannot match, so it is skipped without being parsed.
     word_prefilter: Option<meta::Regex>,
     /// Searches JSON-encoded lines for the literal prefix of `regex`.
     regex_prefilter: Option<Prefilter>,
@@ -196,9 +196,9 @@ pub fn compile_regex(pattern: &str) -> Result<meta::Regex, SearchError> {
     })
 }
 
-/// Returns the text in which a phrase is searched. It has two lines: the record as `ringfort logs`
-/// shows it, and as the web console shows it. A user can therefore search for text that was copied
-/// from either display.
+/// Returns the text that is searched for the phrase. Its first line is the record as
+/// `ringfort logs` shows it, and its second line is the record as the web console shows it. A user
+/// can therefore search for text that was copied from either display.
 fn display_text(record: &LogRecord) -> String {
     let format_field = |(name, value)| format!(" {name}={value}");
 

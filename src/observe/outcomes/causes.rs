@@ -140,9 +140,8 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
         )
     });
 
-    // Drop the trends that have ended, and those that merely restate a fault. If a `FAILS` fault
-    // already covers the same calls, then a rise in their failures or a fall in their successes is
-    // nothing new.
+    // Drop the trends that have ended, and those that merely restate a fault. A trend restates a
+    // `FAILS` fault if it shows that the same calls fail more often or succeed less often.
     let mut trends = trends::find_trends(&traffic.counts);
     trends.retain(|trend| {
         let has_fault = symptoms.iter().any(|symptom| {
@@ -211,8 +210,9 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // Consider an export that writes to a bucket but never reads it. If the export fails, keys can
-    // be missing from the bucket. But missing keys cannot make that export fail.
+    // The next two checks concern an export that writes to a bucket but never reads it. A failure
+    // of that export explains missing keys in the bucket. The reverse is impossible: missing keys
+    // cannot make that export fail.
     let is_miss = |trend: &Trend| trend.series.result_category() == ResultCategory::NotFound;
     if is_miss(effect)
         && dependencies
@@ -270,10 +270,10 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // In the graph, the app depends on the handler, and the handler depends on other components. If
-    // the handler returns a 5xx response, only the app's series records a failure. The handler then
-    // has no symptom that could link the app to the failing component. So treat the handler's
-    // dependencies as direct dependencies of the app.
+    // In the graph, the app depends on the handler, and the handler depends on other components. A
+    // 5xx response from the handler counts as a failure of the app, but not of the handler. The
+    // chain of symptoms from the failing component to the app would then have a gap. So treat the
+    // handler's dependencies as direct dependencies of the app.
     let handler = ResourceKind::Export.named(HTTP_HANDLER_EXPORT);
     let is_dependency = dependencies
         .dependencies_of(&effect_component)
@@ -417,9 +417,9 @@ impl SymptomGroup {
             );
         }
 
-        // Without a fault, the cause may lie in a related trend rather than in `lead`, so suspect
-        // the resources of related trends too. Exclude a falling rate at a later processing stage
-        // than `lead`, because such a fall can only be an effect.
+        // If only rates have changed, the cause may lie in a related trend rather than in `lead`.
+        // So suspect the resources of related trends too. Exclude a falling rate that is downstream
+        // of `lead` (at a later processing stage), because such a fall can only be an effect.
         if !self.has_fault() {
             let possible_origins = self.related.iter().filter(|trend| {
                 !trend.is_fall() || trend.series.processing_stage() <= series.processing_stage()
@@ -434,8 +434,9 @@ impl SymptomGroup {
         if other.lead.change == FAILS
             || (other.has_fault() && other_series.kind == SeriesKind::Server)
         {
-            // Merge a failure into this group in only two cases: both leads are the same client
-            // request error from the same caller, or both began together in the same component.
+            // `other` is a failure, or a fault of an external server. Merge it into this group in
+            // only two cases: both leads show the same error code for the same client, or both
+            // began together in the same component.
             let is_same_client_error = lead_series.is_error_code()
                 && lead_series.is_client_request()
                 && lead_series.result == other_series.result;

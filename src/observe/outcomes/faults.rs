@@ -23,8 +23,8 @@ const FAILED_SHARE_MIN: f64 = 0.05;
 /// Like [`FAILED_SHARE_MIN`], for attempts to process a job. It is higher because jobs are retried,
 /// so a constant share of failed attempts is normal.
 const FAILED_ATTEMPTS_SHARE_MIN: f64 = 0.25;
-/// The minimum number of failures for a fault. There is an exception for background work, such as a
-/// task that seldom runs: fewer failures suffice if most calls fail, in at least three periods.
+/// The minimum number of failures for a fault. Background work, such as a task that seldom runs,
+/// needs fewer: it is enough that most calls fail and that at least three periods have failures.
 const FAILURES_MIN: f64 = 5.0;
 /// A fault has ended once this many failures were expected, but none occurred. For example, if 10 %
 /// of the calls were failing, the fault ends after 40 consecutive successes.
@@ -48,8 +48,8 @@ const SLOWDOWN_S_MIN: u64 = 50;
 /// The minimum number of slow steps for a slowdown to be certain (see [`Faults::certain`]). The
 /// baseline duration is averaged over up to ten times this number of periods.
 const SLOW_STEPS_MIN: usize = 3;
-/// The mean duration from which calls count as slow if there is no baseline to compare with. They
-/// are then only a possible fault, which may explain why their callers time out.
+/// If there is no baseline to compare with, calls count as slow from this mean duration. Such calls
+/// are only a possible fault (`Faults::possible`), which may explain why their callers time out.
 const ALWAYS_SLOW_MS: f64 = 1000.0;
 
 #[derive(Debug, Default)]
@@ -243,9 +243,9 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
     let (last_failure_index, _) = failing_periods().next()?;
     let (third_last_failure_index, _) = failing_periods().take(3).last()?;
 
-    // Estimate the failure share from the latest failing periods only. Including the successes
-    // before or after them would lower the estimate. A fault that has ended would then look like an
-    // ongoing fault with a low failure share.
+    // Estimate the failure share from the latest failing periods only. The successes before or
+    // after them would lower the estimate. With too low a share, later successes would look normal,
+    // and a fault that has ended would seem to be ongoing.
     let last_failing_periods: Period = periods
         .get(last_failure_index..=third_last_failure_index.min(last_failure_index + 30))?
         .iter()

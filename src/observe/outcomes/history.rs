@@ -152,8 +152,8 @@ impl History {
     }
 
     /// Returns whether there is room for another series. Evicts a rarely used series if necessary.
-    /// A regularly used series is not evicted even if its requests have stopped, because their
-    /// absence may be the problem to report.
+    /// A regularly used series is not evicted even if its requests have stopped, because that stop
+    /// may be the very problem to report.
     fn make_room(&mut self) -> bool {
         if self.series.len() < SERIES_MAX {
             return true;

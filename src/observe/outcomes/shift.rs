@@ -34,9 +34,9 @@ const G_TEST_PERIODIC_MIN: f64 = 12.0;
 /// The maximum number of points before a shift that form its baseline.
 const BASELINE_POINTS_MAX: usize = 30;
 
-/// A shift eventually becomes the new normal, and is no longer reported. For example, if a series
-/// was in use for one day before a shift, the shift is reported for five days. This constant is the
-/// ratio of those two durations.
+/// A shift eventually becomes the new normal. It is reported for at most this multiple of the time
+/// for which the series was in use before it. For example, after one day of use, a shift is
+/// reported for five days.
 const NEW_NORMAL_FACTOR: u64 = 5;
 
 /// One resolution at which a series is examined. Several are needed, because rare events are
@@ -287,8 +287,8 @@ impl ShiftDetector<'_> {
         }
     }
 
-    /// Whether the series was in use for long enough before the shift. Without this check, the end
-    /// of a short job on a long-running cluster would be reported as a fall.
+    /// Whether the series was in use for long enough before the shift. Without this check, the
+    /// normal end of a brief activity on a long-running cluster would be reported as a fall.
     fn was_in_use_long_enough(&self, shift: &Shift) -> bool {
         let in_use_before_s = self.in_use_s.saturating_sub(shift.age_s);
         let history_before_s = self.history.covered_s().saturating_sub(shift.age_s);
@@ -323,11 +323,10 @@ impl ShiftDetector<'_> {
         let hourly_points = self.points(2, 1);
         let is_yesterday_comparable = points_around(&five_minute_points, DAY_S + shift.age_s)
             .any(|point| shift.resembles_baseline(point));
-        // Only hourly slots exist for the days before yesterday, and an hourly mean shows a short
-        // shift as a small change. With `slot_s = HOUR_S`, `recurs_in` accepts such a small change
-        // as a recurrence of the shift. That is weak evidence. So accept it only if yesterday
-        // cannot serve as the comparison, for example because it was a Sunday with different
-        // traffic.
+        // For the days before yesterday, only hourly slots exist. An hourly mean dilutes a short
+        // shift, so `recurs_in` accepts a much smaller change as a recurrence if `slot_s` is
+        // `HOUR_S`. Such a small change is weak evidence. Accept it only if yesterday's traffic is
+        // not comparable, for example because yesterday was a Sunday.
         let slot_s = if is_yesterday_comparable {
             FIVE_MINUTES_S
         } else {
@@ -352,10 +351,11 @@ impl ShiftDetector<'_> {
         const HOURS_PER_WEEK: usize = 7 * 24;
         let hourly_points = self.points(2, 1);
 
-        // This compares the means of two 24-hour windows. A nightly job near their edges could fall
-        // into only one of them, which would look like a shift. So extend one window by an hour at
-        // each end: the recent window when testing for a fall, and the earlier window for a rise.
-        // The job can then hide a shift, but cannot cause a false one.
+        // The means of two 24-hour windows are compared. A nightly job near their edges could fall
+        // into only one of them, which would look like a shift. So the window that would appear to
+        // lack the job is extended by an hour at each end. That is the recent window when testing
+        // for a fall, and the earlier window for a rise. The job can then hide a shift, but cannot
+        // cause a false one.
         let (recent_hours, earlier_hours) = if direction == Direction::Down {
             (0..26, 1..25)
         } else {
@@ -447,7 +447,7 @@ impl Shift {
         };
 
         // Average over a long window. With a short window, a normal gap between rare events would
-        // count as a precedent for a complete stop.
+        // look like an earlier complete stop.
         let window_s = (self.age_s / 2).min(self.baseline_s);
         let window_len = usize::try_from(window_s.div_ceil(span_s))
             .unwrap_or(usize::MAX)

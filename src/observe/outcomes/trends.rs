@@ -11,7 +11,8 @@ use ringfort_base::sort;
 use ringfort_proto::resource::{CallerLabel, Resource};
 
 /// A fall in one access token's requests is reported only if at most this many tokens use the
-/// resource. With more tokens, each probably belongs to one device, which may just be switched off.
+/// resource. With more tokens, each token probably belongs to a single device, and a fall may just
+/// mean that this device was switched off.
 const MONITORED_TOKENS_MAX: usize = 3;
 
 /// The minimum number of failures for `find_flood` to report a high failure share.
@@ -92,9 +93,9 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
         measure: series.measure,
         in_use_s,
     };
-    // Limit how far back the baseline for a rise reaches. For a backlog, the whole history is
-    // valid, including the zeros before its first item. For any other series, the baseline begins
-    // when these requests were first sent, with any result.
+    // Choose how far back the baseline for a rise may reach. A backlog uses the whole history,
+    // because zeros before its first item are real values. Any other series uses only the time
+    // since its requests were first sent, whatever their result was.
     let baseline_limit_s = if category == ResultCategory::Backlog {
         history.covered_s()
     } else {

@@ -27,7 +27,8 @@ pub enum Impact {
 pub struct ActionEffects {
     pub impact: Impact,
     /// Whether the action can delete data or revoke access. False for the removal of a node,
-    /// because the diagnostic report for support lists node removals separately.
+    /// because the diagnostic report for support lists node removals separately from the
+    /// destructive actions.
     pub is_destructive: bool,
     /// The events that the action causes directly.
     caused_events: &'static [Kind],

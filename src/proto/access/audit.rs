@@ -18,9 +18,9 @@
 //!
 //! The parentheses give sizes in bytes. Numbers are little-endian. `by` (the author), `from` (the
 //! address) and `what` (the description) are strings, each preceded by its length in 8 bytes. A
-//! missing address is an empty string. The hash does not cover the entry's machine-readable
-//! [`AuditRecord`]. Older releases, which do not know these records, can thus still verify the
-//! chain, and earlier exports of the log stay valid.
+//! missing address is an empty string. The hash omits the entry's machine-readable [`AuditRecord`],
+//! because older releases do not know these records. They can thus still verify the chain, and
+//! earlier exports of the log stay valid.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -102,8 +102,8 @@ pub struct AuditEntry {
     pub outcome: AuditOutcome,
     /// The chain hash, which covers this entry and all before it.
     pub hash: [u8; 32],
-    /// The machine-readable form of the description. It is stored apart from the entry, because the
-    /// stored format of an entry cannot be extended; see [`AuditLog::records`].
+    /// The machine-readable form of the description. Serialization skips it, because the stored
+    /// format of an entry cannot be extended. It is stored separately; see [`AuditLog::records`].
     #[serde(skip)]
     pub record: AuditRecord,
     /// Whether [`migrate`] derived `record` from the description, because the entry was written
@@ -169,7 +169,7 @@ impl AuditEntry {
 pub enum AuditChain {
     /// The main chain, which records all changes.
     All,
-    /// Only changes to access control, such as users, tokens and scopes.
+    /// Copies of the main chain's entries about access control, such as users, tokens and scopes.
     Access,
     /// Sign-ins, sign-outs, and the actions of read-only users. While the cluster's data format
     /// version is below 4, these entries are written to [`Self::All`] instead.
@@ -320,8 +320,8 @@ impl AuditLog {
 
     fn append(&mut self, entry: AuditEntry) {
         match self.chunks.last_mut() {
-            // Chunks begin at the same sequence numbers on every node, so that logs with the same
-            // entries compare equal.
+            // A new chunk begins at each multiple of `CHUNK_ENTRIES`. Logs with the same entries
+            // thus have the same chunks on every node, and compare equal.
             Some(chunk) if !entry.seq.is_multiple_of(CHUNK_ENTRIES) => {
                 Arc::make_mut(chunk).push(entry)
             }

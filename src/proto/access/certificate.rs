@@ -10,10 +10,10 @@ use ringfort_base::id::{ClusterId, NodeId};
 
 /// The name suffix of a peer certificate, which a node uses to authenticate to other nodes.
 ///
-/// A node also has a server certificate, which it presents to devices. That certificate cannot be
-/// misused as a peer certificate, for two reasons. First, a peer certificate must have exactly one
-/// name, and a server certificate with this suffix always has other names too. Second, a server
-/// certificate is not valid for client authentication.
+/// A node also has a server certificate, which it presents to devices. Even if one of its names has
+/// this suffix, it cannot pass as a peer certificate, for two reasons. First, it then has other
+/// names too, and a peer certificate must have exactly one. Second, it is not valid for client
+/// authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 
 /// The only name in a node's peer certificate: `n7.<cluster>.peer.ringfort`.

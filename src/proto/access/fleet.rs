@@ -268,8 +268,8 @@ impl Pattern {
         }
     }
 
-    /// Whether a device could access keys of `other` through this pattern, given a suitable id. For
-    /// example, with the id `site`, the pattern `data/{id}/` covers all keys of `data/site/{id}/`.
+    /// Whether some device id would let this pattern reach keys that `other` grants. For example,
+    /// for a device with the id `site`, `data/{id}/` covers all keys of `data/site/{id}/`.
     pub fn could_overlap(&self, other: &Self) -> bool {
         self.has_id()
             && self.before_id != other.before_id
@@ -395,8 +395,8 @@ pub struct RateLimiter {
 
 impl RateLimiter {
     /// Admits and counts the requests if the device is within its rate. Otherwise returns the
-    /// seconds to wait, and counts nothing. `request_count` does not affect the decision, because a
-    /// batch larger than the burst allowance would otherwise never be admitted.
+    /// seconds to wait, and counts nothing. The decision depends only on earlier requests. If it
+    /// included `request_count`, a batch larger than the burst allowance would never be admitted.
     pub fn admit(&mut self, request_count: u64, rate: u32, now_us: u64) -> Result<(), u64> {
         if let Some(excess_us) = self.busy_until_us.checked_sub(now_us + BURST_US) {
             return Err(excess_us / 1_000_000 + 1);
@@ -445,8 +445,9 @@ impl WriteQuotaLimiter {
         Ok(())
     }
 
-    /// Counts bytes that have already been written. This call raises the count to at most twice the
-    /// quota. One quota drains per hour, so these bytes block the device for at most an hour.
+    /// Counts bytes that have already been written, but never raises the count above twice the
+    /// quota. The device is blocked until the count drains below one quota, so these bytes block it
+    /// for at most an hour.
     pub fn charge_after_write(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
         // Admitting 0 bytes only drains the leaky bucket.
         let _admit_result = self.admit(0, bytes_per_hour, now_ms);

@@ -13,9 +13,9 @@ use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 /// prefix. A limit is needed because all tokens are stored in the cluster's replicated metadata.
 const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
-/// Prefixes that mark an area as a document or a sink instead of a bucket. An older release reads
-/// such an area as a bucket name. It then grants no access, because no real bucket name contains a
-/// colon.
+/// The prefixes that mark an area as a document or a sink instead of a bucket. An older release
+/// takes `document:NAME` or `sink:NAME` for a bucket name. That is safe: no real bucket name
+/// contains a colon, so the area grants no access there.
 pub const DOCUMENT_PREFIX: &str = "document:";
 pub const SINK_PREFIX: &str = "sink:";
 

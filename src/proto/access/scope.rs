@@ -130,9 +130,9 @@ pub enum Need {
     /// The caller must be the system user who owns the node. Only requests on the local control
     /// socket qualify.
     NodeOwner,
-    /// The caller must be the second site: another cluster that replicates with this cluster. It
-    /// authenticates with the shared secret of the replication link, or of the invite that creates
-    /// the link.
+    /// The caller must be the second site: another cluster that is linked to this one for
+    /// replication. It authenticates with the link's shared secret, or with the invite's secret
+    /// while the link is being created.
     SecondSite,
 }
 

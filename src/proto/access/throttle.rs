@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 #[cfg(test)]
 mod tests;
 
-/// Identifies whose attempts are counted. It is a hash, keyed with a secret that only this process
-/// knows. An attacker therefore cannot craft a collision with somebody else's throttle key.
+/// Identifies whose attempts are counted. It is a keyed hash whose secret only this process knows.
+/// An attacker therefore cannot craft a collision with somebody else's `ThrottleKey`.
 pub type ThrottleKey = [u8; 16];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,9 +11,9 @@
 //!    the ETag from step 1.
 //! 3. The turn writes the row without these calls, and with the archive's new ETag.
 //!
-//! An archive thus holds only committed calls. A call leaves the row in step 3 only after step 2
-//! has archived it. A lookup therefore misses no call if it uses the archive version that the row
-//! refers to, or any later version. A turn may safely stop between any two steps.
+//! An archive thus holds only committed calls. A call leaves the row (step 3) only after it is
+//! archived (step 2). A lookup therefore misses no call, as long as it reads the archive version
+//! that the row refers to, or a later version. A turn may safely stop between any two steps.
 //!
 //! ```text
 //! key   = [the object's id][the row's partition: u8]
@@ -30,9 +30,9 @@ use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::BucketId;
 
 /// The number of calls that a row collects before they move to the archive. A lower number would
-/// rewrite the archive too often, and a higher one would make the row too large. A row retains its
-/// last 16 calls regardless of age, so the number must exceed 16. Otherwise even a rarely called
-/// object would reach it, and need an archive.
+/// rewrite the archive too often, and a higher one would make the row too large. The number must
+/// exceed 16, because a row's last 16 calls never expire. With a lower limit, even a rarely called
+/// object would need an archive.
 pub const ROW_CALLS_MAX: usize = 20;
 const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";

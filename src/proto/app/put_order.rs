@@ -7,15 +7,15 @@
 //!
 //! The delivery is conditional: the target key's timestamp must be older than the put's commit
 //! timestamp. If this condition fails, which is unusual, there are two cases:
-//! - The put is superseded (obsolete), and is not written. This case applies if the put is left
-//!   over from an earlier method call or timer run, and another writer has changed the key since
-//!   the commit. An earlier put from the same outbox does not count as another writer. If that
-//!   earlier put was delivered late, its value has a timestamp after this put's commit, but must
-//!   still be replaced.
-//! - In all other cases, the key's timestamp proves nothing: it may be from the same millisecond as
-//!   the commit, or from a wrong clock. The delivering node reads the key, and checks that the
-//!   object's row is unchanged. This check proves that no later put of the object wrote the key.
-//!   The node then replaces exactly the version that it has read.
+//! - The put is superseded (obsolete), and is not written. This case applies if an earlier method
+//!   call or timer run committed the put, and another writer has changed the key since. The object
+//!   itself does not count as another writer. For example, its outbox may hold puts A and B to one
+//!   key. A is delivered after B was committed, so the key's timestamp is newer than B's commit. B
+//!   must still replace A.
+//! - In all other cases, the put is written. The key's timestamp proves nothing: it may be from the
+//!   same millisecond as the commit, or from a wrong clock. The delivering node reads the key, and
+//!   then checks that the object's row is unchanged. An unchanged row proves that no later put of
+//!   the object wrote the key. The node then replaces exactly the version that it has read.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,8 +26,9 @@ use ringfort_base::id::BucketId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PutCommit {
-    /// The id of the put's target bucket at the time of the commit. A restored bucket has a new id,
-    /// and its values have new timestamps.
+    /// The id of the put's target bucket at the time of the commit. A restore gives the bucket a
+    /// new id, and its values new timestamps. A changed id thus shows that `stamp` is not
+    /// comparable.
     pub bucket: BucketId,
     /// The hybrid logical clock timestamp of the commit.
     pub stamp: Stamp,

@@ -19,14 +19,15 @@ pub const ALARMS_INDEX: &str = "alarms";
 /// collide with an app's alarm, because alarm names in a manifest cannot start with an underscore.
 pub const REPEATED_FAILURE_ALARM: &str = "_stuck";
 const ALARM_FAILURES_MIN: u32 = 4;
-/// How many of its latest calls an object retains to deduplicate retries, whatever their age and
-/// size. Earlier calls are retained while they are younger than [`DEDUP_WINDOW_MS`] and the total
-/// size is within [`DEDUP_BYTES_MAX`]. Only calls with an idempotency (`once`) key are recorded.
+/// The minimum number of calls that an object retains to deduplicate retries. These latest calls
+/// are retained whatever their age and size. Earlier calls are retained while they are younger than
+/// [`DEDUP_WINDOW_MS`] and the total size is within [`DEDUP_BYTES_MAX`]. Only calls with an
+/// idempotency (`once`) key are recorded.
 const DEDUP_CALLS_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
-/// A call's age is the sum of the time gaps between consecutive calls, from that call until now.
-/// Each gap is capped at this value. Without the cap, an outage, a restore or a clock jump would
-/// expire the very calls that are about to be retried.
+/// The most that the time between two consecutive calls adds to the age of a retained call. The age
+/// is the sum of these gaps, from that call until now. Without the cap, an outage, a restore or a
+/// clock jump would expire the very calls that are about to be retried.
 const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
 const DEDUP_BYTES_MAX: usize = 64 << 10;
 const DEDUP_CALL_OVERHEAD_BYTES: usize = 40;
@@ -37,9 +38,9 @@ const DEDUP_AFTER_REMOVAL_MS: u64 = 24 * 3_600_000;
 const DELIVERY_GRACE_MS: u64 = 5_000;
 const FIRST_BACKOFF_MS: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 10 * 60_000;
-/// The longest back-off after a failed delivery. It is short because the cause may be harmless: a
-/// job cannot be enqueued while its group in the target queue is full. Only a retry can detect that
-/// the group has room again.
+/// The longest back-off after a failed delivery of a `Put`. It is short because the cause may be
+/// harmless. For example, a put that enqueues a job fails while the job's group in the queue is
+/// full. Only a retry can detect that the group has room again.
 const DELIVERY_BACKOFF_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
@@ -259,8 +260,8 @@ impl ObjectRow {
                     .completed_at_ms
                     .saturating_add(DEDUP_AFTER_REMOVAL_MS),
             ),
-            // An archive that has already expired is deleted right after this row is written. The
-            // `max` makes the row due again after a back-off, so that a failed deletion is retried.
+            // If the archive has already expired, it is deleted right after this row is written.
+            // That deletion may fail, so the `max` makes the row due again after a back-off.
             (None, Some(archive)) => Some(
                 archive
                     .newest_call_ms
@@ -313,7 +314,7 @@ impl ObjectRow {
         });
 
         // Never set a due time in the past. The regular search for due rows covers only recent
-        // times, so only a full scan would find the row.
+        // times, so it could miss the row until the next full scan.
         self.due_at_ms = due
             .into_iter()
             .chain(unattempted_wake_at)

@@ -10,8 +10,8 @@ const FAILURES_MIN: u64 = 10;
 /// A failure rate of up to one in this many calls is tolerated.
 const CALLS_PER_TOLERATED_FAILURE: u64 = 50;
 
-/// Summarizes who sent a set of calls. `Others` means several devices, or any caller that is not a
-/// device.
+/// Summarizes who sent a set of calls: nobody, exactly one device, or `Others`. `Others` means that
+/// there were several devices, or at least one caller that is not a device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum Senders {
     #[default]
@@ -115,9 +115,10 @@ impl CallCounts {
             return None;
         }
 
-        // If processes of the previous version died too, the fault may not be new. Process deaths
-        // then count only if at least half of the calls kill a process and the death rate has at
-        // least doubled. Rates are compared by cross-multiplication.
+        // Process deaths count if the fault is new, that is, if the previous version had no deaths
+        // or failed for only one device. If the fault is not new, two conditions must hold: at
+        // least half of the calls kill a process, and the death rate has at least doubled. Rates
+        // are compared by cross-multiplication.
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
         let is_new_fault = previous.process_deaths == 0 || previous.fails_for_only_one_device();
         let most_calls_kill_process = 2 * process_deaths >= calls
@@ -135,9 +136,8 @@ impl CallCounts {
             || 2 * product(calls - failures, previous.calls)
                 < product(previous.calls - previous.failures, calls);
         let is_failing = failures >= FAILURES_MIN && failures * CALLS_PER_TOLERATED_FAILURE > calls;
-        // The message says "own code" because `failures` excludes propagated errors. An error is
-        // propagated if an HTTP handler only passed it on from an app object's method or an
-        // external server.
+        // The message says "own code" because `failures` omits errors that an HTTP handler merely
+        // passed on from an app object's method or from an external server.
         (is_failing && is_worse)
             .then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }

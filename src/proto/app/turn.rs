@@ -18,14 +18,14 @@
 //! 5. If the row has collected enough idempotency (`once`) keys, move them to the object's
 //!    [`archive`](super::archive).
 //!
-//! A call may skip step 1, and start from the local replica's copy of the row. A successful
-//! conditional write then proves that the copy was current. If the call writes nothing, a read must
-//! confirm the copy before the response is sent.
+//! A call may skip the read in step 1, and start from the local replica's copy of the row, which
+//! may be stale. A successful conditional write then proves that the copy was current. If the call
+//! writes nothing, a read must confirm the copy before the response is sent.
 //!
-//! Puts that cannot be delivered stay in the row, as its *backlog*. A call is then refused only if
-//! its puts would make the backlog too large, or have the same target as an undelivered put (see
-//! `check_backlog` for the exceptions). Other calls are accepted, because they may be needed to
-//! unblock the delivery.
+//! Puts that cannot be delivered stay in the row, as its *backlog*. A backlog does not block all
+//! calls, because a call may be needed to unblock the delivery. A call is refused only if its puts
+//! would make the backlog too large, or have the same target as an undelivered put. See
+//! `check_backlog` for the exceptions.
 //!
 //! The driver may give up at any step. The call has then had no effect, unless a write succeeded or
 //! had an unknown outcome.
@@ -200,9 +200,9 @@ impl Turn {
     }
 
     /// Sets the queue job that makes this call. Such a call may add puts despite a backlog, because
-    /// refusing it could deadlock. For example, the backlog may be waiting to enqueue into the
-    /// job's own group, which is full. The group gets room only when the job finishes, and the job
-    /// needs this call to finish.
+    /// refusing it could deadlock. For example, an undelivered put may be waiting for room in this
+    /// job's group in the queue. That room appears only when the job finishes, and the job cannot
+    /// finish without this call.
     #[must_use]
     pub fn with_calling_job(self, calling_job: Option<RunningJob>) -> Self {
         Self {
@@ -315,8 +315,8 @@ impl Turn {
     }
 
     /// Whether an earlier turn committed the put at `index`. Only such a put can be superseded by a
-    /// newer write to its key. The current turn's puts cannot: the turn has not responded yet, so
-    /// they may be ordered after every write so far.
+    /// newer write to its key. A put of the current turn always overwrites the key. The turn has
+    /// not responded yet, so its puts can still be ordered after all other writes.
     pub fn is_put_from_earlier_turn(&self, index: usize) -> bool {
         !matches!(self.phase, TurnPhase::Committing(_))
             || index + self.new_put_count < self.row.outbox.len()
@@ -341,9 +341,10 @@ impl Turn {
     /// Without this call, a partial failure would cause all puts to be delivered again, which could
     /// run a job twice.
     ///
-    /// A delivered put stays in the row while a later put to the same key is undelivered. When the
-    /// later put is delivered, it finds the earlier put's value under the key. Without the earlier
-    /// put, that value would be mistaken for another writer's; see [`super::put_order`].
+    /// A delivered put stays in the row while a later put to the same key is undelivered. The later
+    /// delivery will find the earlier put's value under the key. It needs the earlier put to
+    /// recognize that value as the object's own, rather than another writer's; see
+    /// [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.outbox.iter().enumerate();
         let undelivered_puts: Vec<_> = puts
@@ -370,10 +371,10 @@ impl Turn {
         self.is_dirty |= !removable_indexes.is_empty();
     }
 
-    /// Sets the delay before the next delivery attempt while a restore blocks the puts. A bucket
-    /// refuses writes while it is being restored. Pass `Some` only if all remaining puts are for
-    /// such buckets. The wait does not count as a failure of the object, and calls may add more
-    /// puts meanwhile. Call this before [`Self::on_delivered`].
+    /// Sets the delay before the next delivery attempt. Pass `Some` only if all remaining puts
+    /// target buckets that are being restored, and so refuse writes. The wait does not count as a
+    /// failure of the object, and calls may add more puts meanwhile. Call this before
+    /// [`Self::on_delivered`].
     pub fn set_restore_delay(&mut self, delay_ms: Option<u64>) {
         self.restore_delay_ms = delay_ms;
     }
@@ -605,17 +606,17 @@ impl Turn {
 
         match &self.calling_job {
             Some(job) if is_from_target_queue(job) && backlog_bytes <= BACKLOG_BYTES_MAX => Ok(()),
-            // The backlog is full, and drains only when jobs of this job's queue finish. So
-            // retrying after `PutsUndelivered` might never succeed. Return `MethodThrew`, which
-            // counts as a failure of the job.
+            // The backlog is full, and drains only when jobs in the calling job's queue finish.
+            // After `PutsUndelivered` the job would retry, and might never succeed. Return
+            // `MethodThrew` instead, which counts as a failure of the job.
             Some(job) if is_from_target_queue(job) => Err(Refusal::MethodThrew(
                 "the jobs of this queue enqueue more jobs into it than the object can keep"
                     .to_owned(),
             )),
-            // Jobs of other queues may add any puts up to half of the limit. So may other callers
-            // during a restore. Beyond that, they may add only puts that do not wait behind the
-            // backlog. This leaves room for jobs of the backlog's target queues, which must finish
-            // before the backlog can drain.
+            // Up to half of the size limit, jobs of other queues may add any puts. During a
+            // restore, so may callers that are not jobs. In all remaining cases, no new put may
+            // have the same bucket and job group as an undelivered put. This reserves room for the
+            // jobs of the backlog's target queues, which must finish before the backlog can drain.
             Some(_) if backlog_bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
             None if backlog_bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_delay_ms.is_some() => {
                 Ok(())
@@ -739,9 +740,9 @@ impl Turn {
         let previous_due_ms = self.row.due_at_ms;
         self.row.prune_and_reschedule(now_ms, self.restore_delay_ms);
 
-        // While there is a backlog, only a timer turn may move the due time later. Only timer turns
-        // count delivery failures, so frequent calls could otherwise postpone the alarm about
-        // undelivered puts forever.
+        // While there is a backlog, only a timer turn may postpone the due time. Only timer turns
+        // count the delivery failures that raise the alarm. If calls could postpone the due time,
+        // frequent calls would prevent timer turns, and the alarm would never be raised.
         if let Some(due) = previous_due_ms
             && self.delivery_error.is_some()
             && self.trigger != Trigger::Timer

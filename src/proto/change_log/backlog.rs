@@ -7,8 +7,8 @@
 //! - A node *leads* a partition if it is the partition's first live owner (replica). The leader
 //!   sends the partition's entries.
 //! - A *segment* is the part of a log for one partition and one hour.
-//! - A *feed* is the stream of one bucket's changes to one sink. A [`SinkId`] identifies a feed,
-//!   whereas the sink itself is identified by name.
+//! - A *feed* is the stream of one bucket's changes to one sink. Despite its name, a [`SinkId`]
+//!   identifies a feed. Sinks are identified by name.
 //! - An entry is *waiting* for a feed until it has an *outcome*: delivered, or parked (rejected by
 //!   the receiver).
 //! - A *lease* reserves entries for a consumer until the consumer confirms them or the lease
@@ -25,9 +25,8 @@ use ringfort_base::id::{BucketId, PartitionId};
 /// How long a node waits before it sends the entries of a partition that it has taken over.
 /// Meanwhile the former leader stops and saves its progress.
 pub const TAKEOVER_DELAY_MS: u64 = 2000;
-/// How long a partition is skipped after one of its entries could not be sent. If no entry of a
-/// bucket can be sent, the sender fails on each of the bucket's partitions in turn. The delay is
-/// long enough for the sender to try every partition before it returns to the first.
+/// How long a partition is skipped after one of its entries could not be sent. The delay is long
+/// enough to try all other partitions before this one is retried, even if each of them fails too.
 const PARTITION_BACKOFF_MS: u64 = 5000;
 /// How long an entry is skipped after it has failed in a single-entry batch. This exceeds
 /// [`PARTITION_BACKOFF_MS`], so that the later entries of its partition are sent first.
@@ -73,9 +72,9 @@ pub struct FeedCounts {
     pub waiting_count: u64,
     /// The number of entries that the receiver has rejected.
     pub parked_count: u64,
-    /// The entries that may be the oldest waiting entry. Only the oldest hour with waiting entries
-    /// is considered. Its waiting entries form ranges of consecutive numbers, and the first entry
-    /// of each range is a candidate.
+    /// The candidates for the oldest waiting entry. Entry numbers order only one writer's entries,
+    /// so there can be several. They are the first entry of each range of waiting entries, in the
+    /// oldest hour that has any.
     pub oldest_candidates: Vec<EntryId>,
 }
 
@@ -283,8 +282,8 @@ impl Backlog {
     }
 
     /// Records a segment's progress from a quorum read. `written_ms` is when that progress was
-    /// written. Without this read, a node that was offline would resend entries that other nodes
-    /// have sent.
+    /// written. A new leader needs this read, because its local progress may be stale. It would
+    /// otherwise resend entries that other nodes have sent.
     pub fn on_quorum_read(
         &mut self,
         segment: Segment,

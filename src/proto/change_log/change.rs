@@ -59,9 +59,9 @@ impl LoggedChange {
         }
     }
 
-    /// Creates the change for a write to a strongly consistent bucket. In such a bucket a retry
-    /// creates no second version, so the version identifies the request. The operation id is
-    /// therefore a hash of the version's timestamp and write id.
+    /// Creates the change for a write to a strongly consistent bucket. The operation id is a hash
+    /// of the version's timestamp and write id (dot). This identifies the request, because a retry
+    /// in such a bucket creates no second version.
     pub fn for_strong_write(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
         let op_id = xxhash_rust::xxh3::xxh3_128(
             &postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default(),

@@ -146,8 +146,8 @@ impl<E> Default for Suspects<E> {
 
 impl<E> Suspects<E> {
     /// Adds an entry that has failed. `next_post_ms` is when the back-off after that failure ends.
-    /// The periodic retry is scheduled `SUSPECT_RETRY_INTERVAL_MS` after that time, so that other
-    /// entries are sent first.
+    /// The next retry of a suspect is due `SUSPECT_RETRY_INTERVAL_MS` later, so that other entries
+    /// are sent first.
     pub fn add(&mut self, entry: E, next_post_ms: u64) {
         if self.entries.len() >= SUSPECTS_MAX {
             self.entries.remove(0);

@@ -73,9 +73,8 @@ impl Segment {
 pub struct EntryId {
     pub segment: Segment,
     /// The node that wrote the entry, and a counter. The writer counts separately for each bucket,
-    /// partition and set of addressees. The logged write has a `Dot` of its own, but that would be
-    /// a poor entry number. Its counter also advances for other buckets, so the entry numbers would
-    /// have gaps.
+    /// partition and set of addressees, so its entry numbers are consecutive. This is not the `Dot`
+    /// of the logged write, whose counter also advances for other buckets and would leave gaps.
     pub number: Dot,
 }
 
@@ -206,8 +205,8 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// Returns an entry's checksum term: the first four bytes of the SHA-256 of the entry's id. The
-/// checksum of an hour is the sum of the terms of that hour's entries. The terms are small enough
+/// Returns what an entry adds to the checksum of its hour, which is the sum over that hour's
+/// entries. The value is the first four bytes of the SHA-256 of the entry's id. It is small enough
 /// for any receiving database to sum without overflow.
 pub fn checksum_term(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);

@@ -18,9 +18,8 @@ const SLOW_BATCH_MS: u64 = BASE_DEADLINE_MS * 2 / 3;
 /// A large entry can make a batch exceed its byte limit. The initial deadline then grows by the
 /// time to send the excess bytes at this speed.
 const EXCESS_BYTES_PER_S: u64 = 4096;
-/// The slowest link speed that a large entry is given time for. The longest deadline,
-/// `DEADLINE_MS_MAX`, grows by the time to send the excess bytes (see [`EXCESS_BYTES_PER_S`]) at
-/// this speed.
+/// The slowest supported link speed for a large entry. The cap on the deadline is `DEADLINE_MS_MAX`
+/// plus the time to send the excess bytes (see [`EXCESS_BYTES_PER_S`]) at this speed.
 const EXCESS_BYTES_PER_S_MIN: u64 = 64;
 /// The most times that the deadline is doubled. By then every batch has reached its longest
 /// deadline, so more doublings would have no effect.
@@ -51,8 +50,8 @@ pub struct BatchSizer {
 
 impl BatchSizer {
     pub const FULL_SIZE: Self = Self::with_entry_limit(ENTRIES_MAX);
-    /// Starts with 8 entries and 16 KiB, which a link of 5 kbit/s carries within the deadline. A
-    /// fast link reaches the full size in six batches.
+    /// Starts with limits of 8 entries and 16 KiB. Even a link of 5 kbit/s carries such a batch
+    /// within the deadline. On a fast link, the limits reach the full size after six batches.
     pub const SLOW_START: Self = Self::with_entry_limit(8);
 
     /// Creates a sizer with this entry limit, clamped to between 1 and [`ENTRIES_MAX`].

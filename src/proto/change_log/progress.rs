@@ -36,11 +36,11 @@ pub enum DeliveryOutcome {
 
 /// A request to resend entries.
 ///
-/// This type has a second use: it records that a delivered entry was resent and then parked. The
-/// entry's outcome cannot show this, because `Delivered` overrides `Parked`. Such a parking record
-/// is stored under the bitwise inverse of the resend's request id. In it, `completed` holds the
-/// entries that were parked, and `requested` those that were unparked again. So an entry is parked
-/// while it is in `completed` but not in `requested`.
+/// The type is reused as a *parking record*, for a delivered entry that is resent and then parked.
+/// The entry's outcome cannot show that parking, because `Delivered` overrides `Parked`. A parking
+/// record is stored under the key `!request_id` (bitwise NOT), and its fields change meaning:
+/// `completed` holds the parked entries, and `requested` those that were unparked again. So an
+/// entry is parked while it is in `completed` but not in `requested`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
     requested: EntryNumberSet,
@@ -187,7 +187,7 @@ impl DeliveryProgress {
         }
     }
 
-    /// The delivered entries whose resend was parked.
+    /// The delivered entries that were resent and are now parked. See `Resend` for the encoding.
     fn parked_by_resend(&self, sink: SinkId) -> EntryNumberSet {
         let mut parked = EntryNumberSet::default();
         for (_, resend) in self.resends(sink) {

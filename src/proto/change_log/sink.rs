@@ -137,8 +137,8 @@ impl Definition {
 pub struct Feed {
     pub id: SinkId,
     /// The number of full copies started. A full copy sends all of the bucket's values to the sink.
-    /// Each `SinkCommand::FullCopyProgress` report carries this number as `copy_count`, so that a
-    /// report from an earlier copy can be ignored.
+    /// `SinkCommand::FullCopyProgress` carries this number as `copy_count`, so that late progress
+    /// reports of an earlier copy can be ignored.
     pub full_copy_count: u32,
     /// The last key that the running full copy has written to the change log, or `None` if no full
     /// copy is running.

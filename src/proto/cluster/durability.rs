@@ -85,10 +85,10 @@ impl JournalGap {
     }
 }
 
-/// Returns the new id of a refilled journal. During the refill, the node has recovered from its
-/// peers all writes that it acked under `previous_id`. The new id's upper 32 bits are a hash of
-/// `previous_id`, so that `find_gap` recognizes the journal as the successor. The lower 32 bits are
-/// random, so a second rollback and refill of the same disk yields a different id.
+/// Returns the new id of a refilled journal. Its upper 32 bits are a hash of `previous_id`. By this
+/// hash, `find_gap` recognizes that the refill has recovered all writes acked under `previous_id`.
+/// The lower 32 bits are random, so a second rollback and refill of the same disk yields a
+/// different id.
 pub fn refilled_journal_id(previous_id: u64, random: u64) -> u64 {
     predecessor_hash(previous_id) << 32 | random >> 32
 }
@@ -103,7 +103,7 @@ impl JournalPosition {
     pub fn find_gap(&self, recorded: &Self) -> Option<JournalGap> {
         let recorded_group = recorded.last_group;
         // There is no gap if this journal is the refilled successor of the recorded journal. The
-        // peer has then merely not stored a report since the refill.
+        // peer's record merely predates the refill.
         if self.journal_id >> 32 == predecessor_hash(recorded.journal_id) {
             return None;
         }
@@ -118,8 +118,8 @@ impl JournalPosition {
         })
     }
 
-    /// Whether `later`, a position from a later run, is in the same journal and began below this
-    /// position.
+    /// Whether this position exceeds the position at which a later run (`later`) started in the
+    /// same journal. If so, the journal lost writes between the two runs.
     fn is_beyond_start_of(&self, later: &Self) -> bool {
         self.journal_id == later.journal_id && self.last_group > later.group_at_start
     }
@@ -226,9 +226,9 @@ pub enum JournalVerdict {
 ///
 /// The node queries every peer that may have recorded a position. After the deadline, responses
 /// from a majority (counting this node) are enough, so a permanently dead peer cannot block the
-/// check. A node gossips its positions soon after each ack, so several peers usually hold its last
-/// report. The check then misses a loss only if all of those peers are dead. Without a majority the
-/// check keeps waiting: no write could be acked anyway, and an operator must intervene.
+/// check. This rarely misses a loss. A node gossips its positions soon after each ack, so several
+/// peers usually hold its last report, and all of them would have to be dead. Without a majority
+/// the check keeps waiting: no write could be acked anyway, and an operator must intervene.
 #[derive(Debug, Clone)]
 pub struct JournalCheck {
     local_position: JournalPosition,
@@ -289,10 +289,9 @@ impl JournalCheck {
 /// The node then accepts entries from leaders at or above the safe term, because it has made no
 /// promise in those terms. It rejects a leader below the safe term by responding with a higher
 /// term, as usual in Raft. It neither votes nor stands for election until its last entry has at
-/// least the safe term. The leader that created that entry was elected without this node's vote, so
-/// Raft guarantees that it had all committed entries. Its own entries follow them in the log. So
-/// once this node has one of that leader's entries, it also has every entry that was committed
-/// earlier.
+/// least the safe term. That entry proves that the node has caught up. Its leader was elected
+/// without this node's vote, so Raft guarantees that the leader held all committed entries. Those
+/// precede the leader's own entries in the log, so this node now holds them too.
 ///
 /// In a group of three voters, the other two must elect that leader. If one of them is permanently
 /// dead, an operator must intervene.

@@ -94,9 +94,9 @@ pub struct Pull<K> {
     /// Whether this node already has data of the partition. If so, the pull requests digests first.
     has_local_data: bool,
     /// For each source, the key up to which its data is durable here. A failed copy resumes after
-    /// that key. Resuming misses no new write to a key before the cursor. The source adopted the
-    /// new epoch before it sent its first page, and in that epoch every write is also sent to the
-    /// new owners.
+    /// that key. New writes to earlier keys are not missed, because they reach this node directly.
+    /// The source adopted the new epoch before it sent its first page, and in that epoch every
+    /// write is also sent to the new owners.
     cursors: BTreeMap<NodeId, K>,
     /// The index of the next source to try, modulo the number of sources.
     next_source_index: usize,
@@ -252,10 +252,10 @@ impl<K: Clone> Pull<K> {
 
     /// Handles a page of digests that ends at `last_key`. The caller may omit a key from
     /// `differing_keys` only if a local object has the same digest and meets two conditions:
-    /// - It is the key's newest local state. A match on disk is not enough, because an object stays
-    ///   on disk for a moment while it is being removed.
-    /// - It is durable. Otherwise a crash could lose the object, although this node has already
-    ///   recorded the partition as fully copied.
+    /// - The object is the key's newest local state. A match on disk is not enough, because an
+    ///   object stays on disk for a moment while it is being removed.
+    /// - The object is durable. Otherwise a crash could lose it after this node has recorded the
+    ///   partition as fully copied.
     pub fn handle_digests(
         &mut self,
         request_id: u64,
@@ -337,7 +337,8 @@ impl<K: Clone> Pull<K> {
     }
 
     fn abandon_source(&mut self, now_ms: u64) {
-        // Objects of this source that are still being stored must not count for the next source.
+        // Change the request id, so that late `handle_stored` calls for this source's objects do
+        // not count for the next source.
         self.current_request_id += 1;
         self.current_copy = None;
 

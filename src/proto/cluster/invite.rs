@@ -99,7 +99,7 @@ impl JoinToken {
             unreachable!("a token must be representable: {error}")
         });
 
-        // If the length overflows 16 bits, the parser rejects the token as too long anyway.
+        // Saturating is harmless: `parse` rejects a token as too long well before 16 bits overflow.
         let len_bytes = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
         let bytes = [&[VERSION][..], &len_bytes, &body].concat();
         let crc = checksum::crc32c(&[&bytes]).to_le_bytes();

@@ -1,9 +1,9 @@
 //! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. This module
 //! adds goodbyes (notices of an orderly exit) and a local health score, which measures how much
-//! this node's event loop lags. It also derives the view, which is each peer's state as this node
-//! sees it. Every message carries the sender's gossip record, which holds its status report and any
-//! goodbye. The member list comes from the cluster's Raft-replicated state through
-//! [`Membership::add_peer`]. Ownership of data is decided elsewhere.
+//! this node's event loop lags. From these and SWIM's state it derives the *view*: each peer's
+//! state as this node sees it. Every message carries the sender's gossip record, which holds its
+//! status report and any goodbye. The detector neither admits members nor assigns data to them.
+//! Members come from the cluster's Raft-replicated state through [`Membership::add_peer`].
 //!
 //! Invariants:
 //! - A message is handled only after its cluster and sender are checked.
@@ -68,8 +68,8 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many peers are asked for an indirect probe.
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
-/// How many times one membership update is gossiped. Far fewer transmissions are enough to spread
-/// an update, even in the largest cluster.
+/// How many times one membership update is gossiped. This is far more than an update needs to reach
+/// every node, even in the largest cluster.
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(10).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
 /// How often pending updates are gossiped between probes.
@@ -351,10 +351,10 @@ impl Membership {
         }
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
-            // There is nothing to gossip, so pause this timer. `paused_gossip` may already hold a
-            // timer, because `foca` starts a second gossip timer when it reconnects. That displaced
-            // timer must not be dropped, because only `foca` knows which of the two is current. So
-            // let `foca` handle it.
+            // There is nothing to gossip, so pause this timer. `paused_gossip` may already hold
+            // another timer, because `foca` starts a second gossip timer when it reconnects. Only
+            // `foca` knows which of the two is current, so pass it the displaced timer instead of
+            // dropping that timer.
             if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
                 let _ignored: Result<_, _> = self
                     .swim
@@ -404,10 +404,10 @@ impl Membership {
             .map(|(record, _)| &record.report)
     }
 
-    /// Returns the highest incarnation number known for `node`, if the node's last message had a
-    /// lower number. Messages with an outdated number are always ignored, so the node must restart
-    /// with a higher one. The known numbers come from `foca`, from the node's gossip record, and
-    /// from the caller (`stored_incarnation`).
+    /// Detects a node that runs with an outdated incarnation number. Returns the highest number
+    /// known for `node`, if its last message had a lower one. Such messages are always ignored, so
+    /// the node must restart with a higher number. The known numbers come from `foca`, from the
+    /// node's gossip record, and from the caller (`stored_incarnation`).
     pub fn higher_incarnation_of(
         &self,
         node: NodeId,
@@ -595,11 +595,11 @@ impl Membership {
         }
     }
 
-    /// Clears suspicions that have outlasted their timeout. After this node was declared down,
-    /// `foca` rejoins under a new identity and drops its suspicion timers. If a suspect never
-    /// learned that it is suspected, it sends no refutation, so the suspicion would never end. This
-    /// function marks such a suspect alive if it has sent a message since the suspicion's deadline.
-    /// A silent suspect is probed again later, and suspected anew.
+    /// Clears suspicions that have outlasted their timeout. This happens after this node was
+    /// declared down: `foca` then rejoins under a new identity and drops its suspicion timers.
+    /// Without a timer, only a refutation ends a suspicion, but the suspect may never have learned
+    /// of the suspicion. So this function marks a suspect alive if it has sent a message since the
+    /// suspicion's deadline. A silent suspect is probed again later, and suspected anew.
     fn clear_overdue_suspicions(&mut self, now_ms: u64) {
         let suspicion_timeout_ms = millis(SUSPICION_TIMEOUT * (1 + u32::from(self.health_score)));
         let is_overdue_but_alive = |peer: &Peer| {

@@ -36,8 +36,8 @@ pub struct BucketTree {
     pub leaves: Option<Tree>,
 }
 
-/// Where two owners' trees differ. Maps a bucket and leaf index to one owner's hash minus the
-/// other's. The leaf is `None` if only the bucket's roots could be compared.
+/// Where two owners' trees differ. Maps (bucket, leaf index) to the delta: one owner's leaf hash
+/// minus the other's. The leaf index is `None` if only the bucket's roots could be compared.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Difference(BTreeMap<(BucketId, Option<u8>), u64>);
 
@@ -53,8 +53,9 @@ pub struct SearchScope {
 pub struct LeafSet([u64; LEAF_COUNT / 64]);
 
 pub fn leaf_of(key: &[u8]) -> u8 {
-    // The seed makes this hash independent of the hash that assigns keys to partitions. That hash
-    // is a poor choice here, because its top byte is the same for all keys of a partition.
+    // The seed makes this hash independent of the hash that assigns keys to partitions. The
+    // partitioning hash is unsuitable, because its top byte is the same for all keys of a
+    // partition.
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 

@@ -19,9 +19,9 @@
 //! object was read, not when it was written. An owner that has lost an old live value can still get
 //! it back from another owner.
 //!
-//! A node adopts any higher floor that it sees. It may thus adopt a purge's new floor from another
-//! member, before that purge's own request arrives. The node then refuses the request, because it
-//! agrees only to a floor above its own. A refused purge removes nothing.
+//! A node adopts any higher floor that it sees. This can make a purge fail, because a node agrees
+//! only to a floor above its own. If the node learns the new floor from another member before the
+//! purge's request arrives, it refuses the request. A refused purge removes nothing.
 //!
 //! A purge runs only while the partition's owners are not changing, and only in the partition's
 //! current epoch (ownership version). A new owner need not inherit a floor, because copies read in
@@ -99,9 +99,10 @@ impl PurgeEligibility {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgeFloor {
     current: u64,
-    /// The floor that applies to an incoming copy if this node holds the key. For other keys,
-    /// `current` applies. Agreeing to a purge raises only `current`. `enforced` catches up when the
-    /// purge first removes a tombstone on this node.
+    /// The floor that an incoming copy must carry if this node holds the copy's key. Copies of
+    /// other keys must carry `current`. Agreeing to a purge raises only `current`. `enforced`
+    /// catches up when the purge first removes a tombstone on this node. See `refuses` for the
+    /// reason.
     enforced: u64,
 }
 
@@ -188,11 +189,10 @@ pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> 
 }
 
 /// Whether a Paxos proposal may still be running on `cell`, the Paxos state of a strongly
-/// consistent key. Such a cell must not be purged. During a key's first write, the cell has no
-/// value yet and looks like a tombstone. Purging it would raise the partition's highest purged
-/// timestamp to the cell's timestamp. For every key without a cell, the highest purged timestamp
-/// acts as the Paxos promise. So raising it would hide the outcome of this write, and of other
-/// keys' first writes in the partition.
+/// consistent key. Such a cell must not be purged, although it looks like a tombstone during the
+/// key's first write. A partition records the highest timestamp of its purged cells, and uses it as
+/// the Paxos promise of every key without a cell. Purging this cell would raise that promise. That
+/// would hide the outcome of this write, and of other keys' first writes in the partition.
 pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()

@@ -140,10 +140,10 @@ impl PartitionSummary {
         self.0.binary_search_by_key(&bucket, |entry| entry.id)
     }
 
-    /// Drops the leaves of the smallest bucket if [`TREES_MAX`] buckets already store leaves.
-    /// Without leaves, finding the keys that differ between replicas means searching the whole
-    /// bucket, which is cheapest for the smallest bucket. If that bucket grows, the daily disk scan
-    /// (scrub) rebuilds its leaves.
+    /// If [`TREES_MAX`] buckets already store Merkle leaves, drops the leaves of the smallest one.
+    /// A bucket without leaves must be scanned in full to find the keys that differ between
+    /// replicas. That scan is cheapest for the smallest bucket. If the bucket grows, the daily disk
+    /// scan (scrub) rebuilds its leaves.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|entry| entry.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self

@@ -17,11 +17,11 @@ const DRIFT_MS_MAX: u64 = 25 * 60_000;
 /// The longest expected delay of a gossiped clock report. A node uses its local clock as the
 /// cluster's time if that clock is at most this far from the median.
 pub const REPORT_DELAY_MS_MAX: u64 = 1000;
-/// The usual delay of a clock report. A node timestamps new versions of values with its local clock
-/// only if that clock is at most this far from the median.
+/// A node timestamps new versions of values with its local clock only if that clock is at most this
+/// far from the median. The value is the usual delay of a clock report.
 const TIMESTAMP_TOLERANCE_MS: u64 = 2;
 
-/// The most that a slightly late report may lower this node's estimate of a peer's clock. A report
+/// Limits how much a slightly late report lowers this node's estimate of a peer's clock. A report
 /// is slightly late if it is at most `REPORT_DELAY_MS_MAX` behind the estimate.
 const ESTIMATE_DECREASE_MS_MAX: u64 = 10;
 
@@ -31,8 +31,7 @@ const SAME_STEP_TOLERANCE_MS: u64 = 100;
 
 /// Distinguishes a backward step of a peer's clock from a delayed report. A report can be delayed
 /// because either node was paused, for example. Mistaking a delay for a step would set the
-/// cluster's time back. New versions of values would get lower timestamps than already acknowledged
-/// versions.
+/// cluster's time back, so that new writes would get lower timestamps than acknowledged ones.
 #[derive(Debug, Default)]
 pub struct ClockReportFilter {
     /// The clock time in the previous report.
@@ -111,8 +110,8 @@ impl ClusterTime {
     }
 
     /// Returns the timestamp for a new version of a value. All nodes must agree on this time as
-    /// closely as possible. A write that never reached a quorum can reappear later, and only its
-    /// older timestamp prevents it from replacing newer writes.
+    /// closely as possible, because it orders the versions. For example, a write that never reached
+    /// a quorum can reappear later. Only its older timestamp keeps it from replacing newer writes.
     ///
     /// If the time is disputed, returns the latest clock. That clock is the most likely to be
     /// right, because a wrong clock has usually been reset by a power cut and is behind.

@@ -143,7 +143,7 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Whether none of the app's code may run because of a restore. That is the case if the app is
+    /// Whether a restore currently prevents the app's code from running. It does if the app is
     /// suspended, or if a full restore has not opened any bucket to clients yet.
     pub fn is_app_held(&self) -> bool {
         self.sections.site_app_state.is_suspended || self.awaits_first_buckets()
@@ -194,8 +194,8 @@ impl State {
             && self.buckets.get(name).is_some_and(is_object_bucket)
     }
 
-    /// Returns the name of any declared bucket that app objects can write to with `put`. The
-    /// buckets that store the objects themselves are excluded.
+    /// Returns the name of one declared bucket, if any, that app objects can write to with `put`.
+    /// The buckets that store the objects themselves do not count.
     pub fn any_bucket_writable_by_objects(&self) -> Option<&String> {
         let declared_buckets = self.declared_app_buckets()?;
         let accepts_puts = |bucket: &Bucket| {
@@ -311,8 +311,8 @@ impl State {
             return Err(Reason::Full.because(format!("an app has at most {SECRETS_MAX} secrets")));
         }
 
-        // Report a change even if the value is the same. Returning `Unchanged` would add no audit
-        // entry, which would reveal that the caller had guessed the secret.
+        // Report a change even if the value is the same. `Unchanged` adds no audit entry, so a
+        // caller could test a guess of the secret by setting it and checking the audit log.
         match secrets.insert(name, value) {
             Some(_) => Ok(Applied::Changed),
             None => Ok(Applied::Created),
@@ -368,9 +368,9 @@ impl State {
         Applied::Created
     }
 
-    /// Returns the archive bucket for the app objects in `objects_bucket`. An object records the
-    /// idempotency keys of its calls, and moves the older keys to this internal bucket. `None`
-    /// until an object first needs an archive.
+    /// Returns the internal archive bucket for the app objects in `objects_bucket`. Each object
+    /// stores the idempotency keys of the calls to it, and moves the older keys to the archive.
+    /// Returns `None` until an object first needs the archive.
     pub fn archives_bucket_of(&self, objects_bucket: BucketId) -> Option<&Bucket> {
         self.buckets.get(&archives_bucket(objects_bucket))
     }

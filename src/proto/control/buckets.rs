@@ -331,10 +331,10 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // `check_not_being_replaced` and `check_not_declared_by_app` are unknown to older releases,
-        // yet all nodes still reach the same result. Those releases run only below format level 4
-        // (the cluster-wide version of the data formats). At those levels both checks always pass,
-        // because the state records neither in-place restores nor the app's declared buckets.
+        // Older releases lack the next two checks, yet all nodes must reach the same result. They
+        // do, because those releases run only below format level 4 (the cluster-wide version of the
+        // data formats). There both checks always pass: the state records neither restores that
+        // replace a bucket nor the app's declared buckets.
         self.check_not_being_replaced(&name)?;
         if let Some(declared_buckets) = self.declared_app_buckets() {
             self.check_not_declared_by_app(declared_buckets, &name)?;

@@ -1,6 +1,6 @@
-//! Applies the commands that change documents. A document is a piece of configuration with
-//! versions, each of which takes effect at a given time. This module also creates the internal
-//! bucket that stores the bodies of old versions.
+//! Applies the commands that change documents. A document is a versioned piece of configuration.
+//! Each version takes effect at a given time. This module also creates the internal bucket that
+//! stores the bodies of old versions.
 
 use super::State;
 use crate::applied::Applied;

@@ -51,8 +51,9 @@ pub struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// Starts the timer. For the first lease period, the node acts as if it had a leader. Just
-    /// before a restart, it may have promised a leader not to vote for another node.
+    /// Starts the timer. For the first lease period, the node acts as if it had a leader. The
+    /// reason is that it may have promised a leader, just before a restart, not to vote for another
+    /// node.
     pub fn new(local_id: NodeId, lease_ms: u64, now_ms: u64, random: u64) -> Self {
         let timeout_ms = lease_ms + random % lease_ms.max(1);
         let last_leader_contact_ms = Some(now_ms);

@@ -90,8 +90,8 @@ pub enum DeviceRejection {
     NotYetValid,
     /// The token is restricted to certain sites (clusters), and this site is not among them.
     OtherSite,
-    /// The token's fleet was removed, or has lost the token's signing key or one of the access
-    /// patterns that it had when the token was verified.
+    /// Since the token was verified, its fleet was removed, or the fleet's definition has lost the
+    /// token's signing key or an access pattern.
     FleetChanged,
 }
 

@@ -1,6 +1,6 @@
-//! Prevents numbers from being issued twice after a restore from a backup, or after a recovery of
-//! the control state. The numbers are the fencing tokens of tasks and register buckets, and the
-//! version numbers of documents.
+//! Prevents fencing tokens and document version numbers from being issued twice after a restore
+//! from a backup, or after a recovery of the control state. Fencing tokens are issued for tasks and
+//! for registers (buckets of locks).
 //!
 //! The restored or recovered state may be stale, so clients may hold higher numbers than it
 //! records. Those numbers may even belong to tasks, registers or documents that the state lacks.
@@ -54,8 +54,8 @@ impl State {
     }
 
     /// How many times the control state was recovered after a loss. Each recovery advances the
-    /// layout version by `FENCE_RECOVERY_INCREMENT` (2^32), and ordinary layout changes never add
-    /// up to that much. So dividing the version by that increment gives the count.
+    /// layout version by 2^32, which equals `FENCE_RECOVERY_INCREMENT`. Ordinary layout changes
+    /// never add up to that much, so a division gives the count.
     pub fn recovery_count(&self) -> u64 {
         self.layout.version / FENCE_RECOVERY_INCREMENT
     }

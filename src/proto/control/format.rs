@@ -79,9 +79,9 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Whether a node understands the peer messages that `level` introduced. Such a message may be
-    /// sent to that node before the whole cluster reaches `level`, provided that the message does
-    /// not make the node store anything in a new format.
+    /// Whether a node understands the peer messages that `level` introduced. This can be true
+    /// before the whole cluster reaches `level`. Until the cluster does, send the node only
+    /// messages that make it store nothing in a new format.
     pub fn node_understands_level(&self, node: NodeId, level: FormatLevel) -> bool {
         self.level() >= level
             || self
@@ -145,8 +145,8 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Fails if the cluster is below `required_level`. This refuses a command that is in the Raft
-    /// log ahead of the `RaiseFormatLevel` command that it needs.
+    /// Fails if the cluster is below `required_level`. So a command is refused if the Raft log has
+    /// it before the `RaiseFormatLevel` command that it needs.
     pub(crate) fn check_level(&self, required_level: FormatLevel) -> Result<(), Refused> {
         if required_level <= self.level() {
             return Ok(());

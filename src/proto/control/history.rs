@@ -170,9 +170,9 @@ impl LogSummary {
     }
 }
 
-/// A mark is a header on a data request between nodes. It identifies the tip of the sender's Raft
-/// log, so that the receiver can detect a fork. A fork matters to a data request, because forked
-/// logs may use the same bucket id for different buckets.
+/// A header on a data request between nodes. The mark identifies the tip of the sender's Raft log,
+/// so that the receiver can detect a fork. After a fork, the bucket id in the request may denote
+/// different buckets on the two nodes.
 ///
 /// ```text
 /// [0xff] [end_index: u64] [tip_branch_id: u64] [tip_index: u64] [the request]
@@ -191,9 +191,9 @@ impl HistoryMark {
     /// has this value.
     const TAG: u8 = 0xff;
 
-    /// Returns the mark of the entries before `end_index`. Returns `None` if their tip is unknown.
-    /// Also returns `None` if they precede the first branch, because peers may then run a release
-    /// that cannot parse marks.
+    /// Returns the mark of the entries before `end_index`. Returns `None` if their tip is unknown,
+    /// or if they all precede the first branch. Before the first branch, peers may still run a
+    /// release that cannot parse marks.
     pub fn of(history: &History, end_index: u64) -> Option<Self> {
         let LogTip::Entry { branch, index } = history.tip(end_index) else {
             return None;

@@ -129,9 +129,9 @@ impl State {
         }
     }
 
-    /// Returns the replica count and quorums (`n`, `r` and `w`) of each user-created bucket. Health
-    /// reports use only these buckets, so that the quorums of internal buckets cannot make the
-    /// cluster appear less healthy.
+    /// Returns the replica count `n` and the quorum sizes `r` and `w` of each user-created bucket.
+    /// Health reports use only these buckets, so that internal buckets cannot make the cluster
+    /// appear less healthy.
     pub fn user_bucket_quorums(&self) -> Vec<BucketReplication> {
         self.user_buckets()
             .map(|(_, bucket)| bucket.replication)
@@ -219,9 +219,8 @@ impl State {
         let quorums = self.all_bucket_quorums();
         self.continue_without_lost_nodes();
 
-        // `continue_without_lost_nodes` may have advanced the layout version, which would make the
-        // plan stale. The plan was current when this command began, so rebase it on the new
-        // version.
+        // The plan was current when this command began, but `continue_without_lost_nodes` may have
+        // advanced the layout version since. Rebase the plan, so that it is not refused as stale.
         let plan = Plan {
             base_version: self.layout.planned_version,
             ..plan
@@ -312,9 +311,9 @@ impl State {
         self.invalidate_fencing_tokens(|_, _| may_have_lost_writes);
     }
 
-    /// Commits a plan for [`Self::target_candidates`]. Does nothing while any partition in
-    /// transition already serves reads from its new owners, because the layout would refuse the
-    /// plan.
+    /// Commits a plan for [`Self::target_candidates`], unless the layout already has these
+    /// candidates. Also does nothing while any transition serves reads from its new owners. Those
+    /// owners cannot be changed, so the layout would refuse the plan.
     fn commit_target_layout(&mut self) {
         let target_candidates = self.target_candidates();
         if target_candidates == self.layout.candidates

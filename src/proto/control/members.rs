@@ -33,7 +33,7 @@ pub(crate) mod tests;
 /// The maximum number of tombstones (removed nodes) in the member list. A node id is not reused
 /// even after its tombstone is dropped.
 const TOMBSTONES_MAX: usize = 256;
-/// The maximum length of a node's URL for devices (the cluster's clients).
+/// The maximum length of the URL at which devices (the cluster's clients) reach a node.
 const NODE_URL_BYTES_MAX: usize = 512;
 /// The maximum number of unexpired invites, whether used or not.
 const INVITES_MAX: usize = 64;
@@ -439,9 +439,9 @@ impl State {
             return Err(Refused::InvalidInvite);
         }
 
-        // A node with this nonce may already have been admitted with another invite. If that node
-        // is still joining, the request is a retry. Otherwise the request comes from a clone of
-        // that node, and is refused.
+        // A member may already have joined with this nonce and a different invite. If that member
+        // is still joining, this request is its retry. If it has finished joining, the request must
+        // come from a cloned machine, and is refused.
         let member_with_nonce = self
             .current_members()
             .find(|(_, member)| member.join_nonce_hash == Some(join_nonce_hash));

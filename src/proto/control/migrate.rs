@@ -36,8 +36,8 @@ pub(super) enum VersionedRule {
     RedefinesRefusedStatesBucket,
     /// The audit entry of a recovery has a typed record as well as its text.
     RecoveriesHaveAuditRecords,
-    /// Removing a bucket that a restore has closed to reads and writes keeps the bucket's sinks
-    /// (exports of changes), provided that they also export other buckets.
+    /// Applies to a bucket that a restore has closed to reads and writes. When that bucket is
+    /// removed, its sinks (exports of changes) are kept if they also export other buckets.
     KeepsSinksOfOpenBuckets,
     /// Rolled-back versions are recorded, so that they are not installed again automatically.
     RecordsRollbacks,

@@ -27,11 +27,11 @@ pub const MIN_RESTART_INTERVAL_MS: u64 = 5_000;
 pub struct AdminOperations {
     /// The admin who created each invite, by the invite's id.
     pub(super) invite_issuers: BTreeMap<u64, IssuingAdmin>,
-    /// The authentication method and name of the user or token that issued the latest invite for a
-    /// second site (another cluster). Cleared when that user or token is removed.
+    /// Who issued the latest invite for a second site (another cluster): the authentication method,
+    /// and the name of the user or token. Cleared when that user or token is removed.
     pub(super) site_invite_issuer: Option<(Via, String)>,
-    /// The release that an admin last verified, and when. Cleared when the release is cancelled or
-    /// its rollout begins.
+    /// The release that an admin last verified, and the time of that verification. Cleared when the
+    /// release is cancelled or its rollout begins.
     pub(super) verified_release: Option<(Detail, u64)>,
     /// The node that was last allowed to restart, and when.
     last_restart: Option<(NodeId, u64)>,

@@ -18,9 +18,9 @@ use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// The maximum number of field names collected per bucket. A `map` bucket stores its strong
-/// (linearizable) fields in an internal bucket, and the names help to recognize such a bucket. A
-/// bucket with more names cannot be one, because no map has this many strong fields.
+/// The maximum number of field names collected per bucket. The names help to recognize the internal
+/// bucket in which a `map` bucket stores its strong (linearizable) fields. No map has more strong
+/// fields than this, so collecting more names would not help.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {
@@ -137,9 +137,9 @@ impl State {
                 continue;
             }
 
-            // A map stores its strong fields in an internal bucket with the next number. If only
-            // strong fields were written, only that internal bucket appears on disk, and the map's
-            // number is one lower.
+            // A map with number n stores its strong fields in the internal bucket n + 1. If only
+            // strong fields were written, only bucket n + 1 is on disk. So a bucket that looks like
+            // strong fields implies a map with the previous number.
             let strong_fields_for =
                 |number| self.matching_strong_fields(stored_buckets.0.get(&number)?);
             let is_previous_number_free = number > self.next_bucket_id;
@@ -169,9 +169,9 @@ impl State {
         adopted_buckets
     }
 
-    /// Guesses the strong fields of a lost map, assuming that `bucket` stored their values. The
-    /// guess is copied from an existing map: it is the smallest set of strong fields that includes
-    /// all fields found in `bucket`.
+    /// Guesses the strong fields of a lost map, assuming that `bucket` stored their values. Looks
+    /// for existing maps whose strong fields include all fields found in `bucket`, and returns the
+    /// smallest such set.
     fn matching_strong_fields(&self, bucket: &StoredBucket) -> Option<BTreeSet<String>> {
         let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
         let existing_field_sets = self

@@ -131,10 +131,11 @@ impl State {
             .push(author, audit_text, record, AuditOutcome::Changed);
     }
 
-    /// Advances all counters past the ids that lost log entries may have issued. Skips ids once,
-    /// and once more for each recovery among the lost entries. `adopted_layout_version` is the
-    /// highest layout version that the node is known to have used. It reveals the number of
-    /// recoveries, because each advances the version by `LAYOUT_VERSIONS_SKIPPED`.
+    /// Advances all counters past the ids that lost log entries may have issued. The lost entries
+    /// may include recoveries, each of which skipped ids too. So this skips ids once, plus once per
+    /// lost recovery. The lost recoveries are counted from `adopted_layout_version`, the highest
+    /// layout version that the node is known to have used: each recovery added
+    /// `LAYOUT_VERSIONS_SKIPPED` to it.
     pub fn skip_lost_ids(&mut self, adopted_layout_version: u64) {
         for _ in 0..=(adopted_layout_version / LAYOUT_VERSIONS_SKIPPED)
             .saturating_sub(self.recovery_count())

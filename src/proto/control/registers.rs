@@ -1,8 +1,8 @@
 //! Validates the definitions of strongly consistent buckets, and maintains the state of registers.
 //!
-//! A register is a bucket of named locks, which the API calls ids. Each lock has at most one holder
-//! (a client program) at a time, and the holder gets a fencing token. A register's floor is the
-//! lower bound for its new fencing tokens.
+//! A register is a bucket of named locks. (The API calls a lock's name its id.) Each lock has at
+//! most one holder, a client program, which gets a fencing token. A register's floor is the lower
+//! bound for its new fencing tokens.
 
 use super::{Bucket, State};
 use crate::applied::Applied;
@@ -39,9 +39,9 @@ pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Ref
     }
 }
 
-/// Checks that a bucket's changes can be sent to a sink (an external receiver) or a second site
-/// (another cluster). Fails for every kind except `Lww`, `Siblings` and `Map`. Sinks also support
-/// `Kind::Strong`, so `put_sink` does not call this function for that kind.
+/// Checks that a bucket's changes can be sent both to a sink (an external receiver) and to a second
+/// site (another cluster). Only the kinds `Lww`, `Siblings` and `Map` pass. A sink can also receive
+/// a `Strong` bucket, so `put_sink` skips this check in that case.
 pub(super) fn check_changes_sendable(name: &str, kind: Kind) -> Result<(), Refused> {
     let explanation = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),
@@ -180,8 +180,8 @@ impl State {
         }
     }
 
-    /// Handles the loss of `node`'s disk. Invalidates the fencing tokens of each register that may
-    /// have had the only copy of a lock record on that node.
+    /// Handles the loss of `node`'s disk. If that disk may have held the only copy of one of a
+    /// register's lock records, invalidates all fencing tokens of that register.
     pub(super) fn fence_after_disk_loss(&mut self, node: NodeId) {
         self.invalidate_fencing_tokens(|state, &Bucket { replication, .. }| {
             state.layout.assignments().any(|(_, assignment)| {

@@ -42,8 +42,8 @@ impl State {
         restore.is_some_and(|restore| restore.closed_buckets.contains(bucket))
     }
 
-    /// Refuses to remove a bucket that is being replaced. Other closed buckets may be removed, but
-    /// this one still holds acknowledged writes.
+    /// Refuses to remove a bucket that is being replaced. Unlike other buckets that a restore has
+    /// closed, it holds acknowledged writes.
     pub(super) fn check_not_being_replaced(&self, bucket: &str) -> Result<(), Refused> {
         if !self.is_being_replaced(bucket) {
             return Ok(());
@@ -79,8 +79,8 @@ impl State {
         };
         self.check_not_linked(name)?;
 
-        // Move the change log to the new bucket, because the log may hold changes that the sinks
-        // have not delivered yet.
+        // Move the change log to the new bucket, because the log may hold changes that the bucket's
+        // sinks (exports of changes) have not delivered yet.
         if let Some(change_log) = self.buckets.remove(&log_bucket_name(old_bucket.id)) {
             self.buckets
                 .insert(log_bucket_name(new_bucket.id), change_log);

@@ -1,6 +1,6 @@
-//! Lets the repair of a damaged Raft log replay the commands that follow a lost entry. The repair
-//! cannot rebuild the state in which those commands were accepted. Their compare-and-set
-//! preconditions and document version numbers no longer match, so this module adapts them.
+//! Adapts the commands that follow a lost Raft log entry, so that a log repair can replay them.
+//! Without the lost entry, the state differs from the one that accepted those commands. Their
+//! compare-and-set preconditions and document version numbers would no longer match.
 
 use super::{Command, State};
 use crate::documents::{Document, DocumentCommand, Documents};
@@ -75,8 +75,9 @@ impl LossyReplay {
     }
 }
 
-/// Returns a base version number with which an edit of `document` is accepted. This is the highest
-/// version scheduled for the future, or else the version now in effect, or else 0.
+/// Returns a value of `base_version` with which an edit of `document` is accepted. That is the
+/// highest number among the versions scheduled for the future. If there are none, it is the number
+/// of the version now in effect, or 0 if the document has no content.
 fn base_version_number(document: &Document, now_ms: u64) -> u64 {
     let last_scheduled_number = document
         .staged_versions(now_ms)

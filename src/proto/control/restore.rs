@@ -200,9 +200,9 @@ impl UnfinishedRestore {
     pub fn open_buckets_command(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
         let mut new_record = self.clone();
         new_record.closed_buckets.retain(stays_closed);
-        // Removing the marker ends the restore. Do so if no bucket stays closed. Also do so if only
-        // the bucket to be replaced stays closed: its staging bucket (which held the new content)
-        // was abandoned, so the original must reopen.
+        // End the restore, by removing its marker, if no bucket stays closed. Also end it if only
+        // the bucket to be replaced stays closed. In that case the staging bucket with the new
+        // content was abandoned, so the original bucket must reopen.
         if new_record
             .closed_buckets
             .iter()
@@ -325,8 +325,8 @@ impl State {
             .filter(is_open)
             .collect();
 
-        // A full restore needs an empty cluster. A resumed restore is exempt; otherwise a bucket
-        // created after the interruption would block it.
+        // A full restore needs an empty cluster, unless it resumes an interrupted one. Without this
+        // exception, a bucket created after the interruption would keep the restore from finishing.
         if marker == marker_bucket_name(None)
             && !open_buckets.is_empty()
             && !self.is_full_restore_unfinished()

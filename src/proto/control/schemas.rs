@@ -1,6 +1,6 @@
-//! Applies the commands that change a bucket's schema. A schema lists the JSON fields that are
-//! indexed, and those that are "strong" (linearizable). Only a `map` bucket has strong fields; in
-//! its other fields, concurrent writes are merged.
+//! Applies the commands that change a bucket's schema. A schema lists the bucket's indexed JSON
+//! fields and its "strong" (linearizable) fields. Only a `map` bucket can have strong fields.
+//! Concurrent writes to a map's other fields are merged.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -78,9 +78,9 @@ pub fn may_revoke_rights(old: &Settings, new: &Settings) -> bool {
 /// Returns the OIDC settings that determine this user's scopes, joined into one string. Returns an
 /// empty string for a non-OIDC user, or below format level 4 (the data formats of release 0.6.0).
 ///
-/// Each sign-in link or invite that this user issues is tied to this string, and becomes invalid
-/// when the string changes. Checking the user's stored scopes would not be enough, because they are
-/// refreshed only at sign-in.
+/// A sign-in link or invite that this user issues becomes invalid when this string changes. The
+/// user's stored scopes would not reveal a revoked grant, because they are refreshed only at
+/// sign-in.
 pub fn oidc_settings_snapshot(state: &State, user: &User) -> String {
     if !user.is_oidc_user() || state.level() < FormatLevel::FOUR {
         return String::new();
@@ -106,8 +106,8 @@ pub fn granted_scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> 
 }
 
 /// Returns the user's groups that the deployed app may see: those in `groups` that appear in a
-/// grant. The rest are omitted because the result is stored, and a person may have hundreds of
-/// groups. The result is empty if no grant allows access to the app's web pages.
+/// grant. Other groups are omitted to keep the stored result small, because a person may have
+/// hundreds. Returns no groups at all if no grant allows access to the app's web pages.
 pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
     let grants_page_access = grants.iter().any(|(_, scope)| scope.is_for_pages());
     grants

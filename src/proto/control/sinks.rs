@@ -345,9 +345,9 @@ impl State {
         .map_err(|explanation| Reason::Conflict.because(explanation))
     }
 
-    /// Removes `bucket` from a sink. The sink remains if it has other buckets, because those may be
-    /// in service and have undelivered changes. Until the rule `KeepsSinksOfOpenBuckets` is active,
-    /// the whole sink is always removed.
+    /// Removes `bucket`, which a restore has closed, from a sink. The sink remains if it has other
+    /// buckets, because those may have undelivered changes. Until the rule
+    /// `KeepsSinksOfOpenBuckets` is active, the whole sink is removed, as in older releases.
     fn detach_closed_bucket(&mut self, sink_name: &str, bucket: &str) -> Result<Applied, Refused> {
         let mut sink = self.sink(sink_name)?.clone();
         sink.feeds.remove(bucket);

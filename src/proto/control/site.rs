@@ -68,8 +68,8 @@ impl State {
                 *self = new_state;
                 Ok(Applied::Created)
             }
-            // Of two linked sites, only the one that opens (dials) the connection adjusts its
-            // timestamps to the other's clock. If this site does not dial, ignore the offset.
+            // Only the site that opens (dials) the connection adjusts its timestamps to the other
+            // site's clock. So ignore the offset if this site does not dial.
             SiteCommand::SetClockOffset { .. }
                 if self.site_link().and_then(Link::dial_config).is_none() =>
             {
@@ -168,10 +168,10 @@ impl State {
         Ok(())
     }
 
-    /// Whether the deployed app could overwrite newer values in the other site's copy of `bucket`,
-    /// because this site was restored from a backup. The risk comes from the app's persistent
-    /// objects, whose state the restore has set back. For example, an object that numbers its keys
-    /// sequentially would reuse the numbers that it issued after the backup.
+    /// Whether a restore of this site could make the deployed app overwrite newer values of
+    /// `bucket` on the other site. A restore sets the app's persistent objects back to an older
+    /// state. An object that generates keys from a counter, for example, then generates keys again
+    /// that the other site already holds.
     pub fn may_overwrite_other_site(&self, terms: &LinkTerms, bucket: &str) -> bool {
         let is_written_by_objects =
             |app: &DeclaredBuckets| !app.object_buckets.is_empty() && app.all.contains(bucket);

@@ -1,7 +1,7 @@
-//! The on-disk encoding of the control state. It has up to four parts: the base fields of `State`,
-//! the state of the rolling upgrade, the scheduled tasks and the sections. The base fields are
-//! those that serde's derived code encodes. Each section holds state that was added later, under a
-//! numeric tag.
+//! The on-disk encoding of the control state. It has up to four parts, shown below. The base fields
+//! are the fields of `State` that serde's derived code encodes. `upgrade` is the state of the
+//! rolling upgrade, and `tasks` holds the scheduled tasks. Each section holds state that a later
+//! release added, under a numeric tag.
 //!
 //! ```text
 //! [the base fields] [upgrade] [tasks] [sections: a list of (tag, bytes)]
@@ -107,9 +107,9 @@ pub struct Sections {
     /// access. They only serve to name the token if a device still presents it.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
-    /// When a full backup was last restored here, or 0. Lower bounds for new fencing tokens and
-    /// document version numbers are derived from this time, so that numbers issued after the backup
-    /// are not reused.
+    /// When a full backup was last restored here, or 0. New fencing tokens and document version
+    /// numbers start above a bound derived from this time. So they cannot repeat the numbers that
+    /// the original cluster issued after the backup.
     pub last_full_restore_ms: u64,
     /// In buckets with this id or a higher one, idempotency keys are scoped by bucket name. In
     /// older buckets, they are scoped by bucket id.

@@ -188,8 +188,9 @@ impl State {
     }
 
     /// Whether `node` must send [`TrustCommand::Pin`]. This can be true even if its key is already
-    /// pinned. Enforcement starts when a `Pin` command finds all members pinned. If the last
-    /// unpinned member is removed, no such command is due, so a pinned node must repeat its `Pin`.
+    /// pinned, because a `Pin` command also sets `is_enforced` once all members are pinned.
+    /// Removing the last unpinned member does not set that flag, so a pinned node must repeat its
+    /// `Pin`.
     pub fn must_pin_key(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()

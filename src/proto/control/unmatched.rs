@@ -1,7 +1,7 @@
 //! Warns about access grants that match nothing. A token or a fleet (a group of devices) has a list
 //! of grants, of type `Area`. Each grant names a bucket, a key prefix, a document or a sink (a
-//! destination for change events). A grant for a missing resource is allowed, because the resource
-//! may be created later. But usually the name is a typo.
+//! destination for change events). A grant may name a missing resource, because the resource could
+//! be created later. But such a name is usually a typo, hence the warning.
 
 use super::State;
 use crate::access::fleet::{self, FleetDefinition};

@@ -179,8 +179,8 @@ impl Update {
 
     /// Whether `release` has *settled*, which means that it can no longer be rolled back.
     ///
-    /// Only the latest rollout is known, so the result is false for any release that it does not
-    /// mention. If this node's state is stale, a settled release may be reported as unsettled, but
+    /// The state records only the latest rollout, so this returns false for any release other than
+    /// that rollout's old and new one. A stale state may report a settled release as unsettled, but
     /// never the reverse.
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
@@ -206,9 +206,9 @@ impl Rollout {
     ) -> RolloutAction {
         let runs_previous_release =
             self.stage != Stage::Finalized && local.running_release == self.previous_release;
-        // A release that is newer than the rollout's release also counts as the target, because an
-        // operator may have installed it manually. The exception is the release that an unfinished
-        // rollback is leaving.
+        // The target is the rollout's release, or any newer release, which an operator may have
+        // installed manually. In a rollback, `previous_release` is newer too, but it does not count
+        // as the target until the rollback is finalized.
         let runs_target_release =
             !runs_previous_release && !release::is_newer(&self.release, local.running_release);
 
@@ -363,8 +363,8 @@ impl Rollout {
         std::mem::swap(&mut self.release, &mut self.previous_release);
         std::mem::swap(&mut self.file, &mut self.previous_file);
 
-        // Clear all progress except that of a restarting machine, so that the other machines wait
-        // for that machine.
+        // Clear the progress of all machines, except one that is restarting. The others must still
+        // wait for that restart to end.
         self.machine_progress
             .retain(|_, progress| *progress == MachineProgress::Updating);
 

@@ -117,9 +117,9 @@ impl VoterSelection<'_> {
             self.choose_voters(voters, voter_count)
         };
 
-        // A voter receives every secret of the cluster. So a voter that was removed from the
-        // cluster loses its vote even if no learner can replace it. The two remaining voters would
-        // tolerate no more failures than one, so the group shrinks to one voter.
+        // A voter receives every secret of the cluster, so a removed node must lose its vote even
+        // if no learner can replace it. The group then shrinks to one voter, because two voters
+        // tolerate no more failures than one.
         let keeps_removed_voter =
             target == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
         if keeps_removed_voter {

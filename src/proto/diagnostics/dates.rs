@@ -18,8 +18,8 @@ pub fn is_too_early(at_ms: u64) -> bool {
     at_ms < EARLIEST_PLAUSIBLE_MS
 }
 
-/// The latest timestamp that a correct clock can have written. Returns `None` if the local clock is
-/// certainly behind, because every correct timestamp would then seem to be in the future.
+/// The latest timestamp that a correct clock can have written. Returns `None` if `now_ms` itself is
+/// too early to be right. A limit based on it would reject every correct timestamp.
 pub fn latest_plausible_ms(now_ms: u64) -> Option<u64> {
     (!is_too_early(now_ms)).then(|| now_ms.saturating_add(AHEAD_MS_MAX))
 }

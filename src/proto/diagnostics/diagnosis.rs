@@ -4,7 +4,7 @@
 //! the content is responsible for parsing it and limiting its size.
 //!
 //! Each node stores copies of other nodes' logs, so that a log can be read while its node is down.
-//! The copies from one node form that node's *black box*, as in a flight recorder.
+//! The copies of one node's logs are called its *black box*, after the flight recorder.
 
 use serde::{Deserialize, Serialize};
 
@@ -141,8 +141,8 @@ pub enum DiagnosisQuery {
         user: String,
         id: String,
     },
-    /// Requests the app package with this SHA-256. A node keeps only one such package: the one from
-    /// its most recent deployment plan.
+    /// Requests the app package with this SHA-256, which was uploaded to the node to plan a
+    /// deployment. A node keeps only the package of its most recent plan.
     PlannedPackage(String),
     /// Requests summaries of the crash reports that were created since this wall time.
     CrashesSince(u64),

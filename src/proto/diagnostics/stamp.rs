@@ -36,10 +36,9 @@ impl Stamp {
         Self(Self::start_of_ms(wall_ms).0.max(self.0.saturating_add(1)))
     }
 
-    /// Returns the zero timestamp if `self` is far ahead of `wall_ms`, and `self` if it is not.
-    /// This handles a wall clock that was set far back. An HLC never runs backwards, so without the
-    /// reset it would stay at the wrong date, and stamp all log lines with it, until the wall clock
-    /// caught up.
+    /// Returns the zero timestamp if `self` is far ahead of `wall_ms`, and `self` otherwise. This
+    /// resets the HLC after the wall clock was set far back. An HLC never runs backwards by itself,
+    /// so log lines would carry the wrong date until the wall clock caught up.
     #[must_use]
     pub fn reset_if_ahead_of(self, wall_ms: u64) -> Self {
         if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) {

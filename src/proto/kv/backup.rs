@@ -14,9 +14,9 @@ pub const ENCRYPTED_SUFFIX: &str = ".age";
 /// How far in the future a backup may be dated and still count as the newest. Without this
 /// tolerance, setting the clock back slightly would cause an extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// The longest plausible gap between two backups. After a longer gap that also includes a missed
-/// scheduled backup, all old backups are kept. The reason is that the clock may be far ahead.
-/// Values would then wrongly seem expired, and be missing from the new backup.
+/// A longer gap between two backups suggests that the clock is far ahead, unless the schedule
+/// explains it. Values would then wrongly seem expired, and be missing from the new backup. So no
+/// old backup is deleted after such a gap.
 const PLAUSIBLE_GAP_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup of this cluster that this node has written.

@@ -20,8 +20,8 @@ pub enum Kind {
     Lww,
     /// Strongly consistent: the replicas agree on each write through Paxos.
     Strong,
-    /// Strongly consistent keys that assign each unique id, such as a user name, to at most one
-    /// holder. Only the `register` feature, which hands out these ids, writes the keys.
+    /// Strongly consistent keys that act as named locks, each with at most one holder. Only the
+    /// lock service (the `register` feature) writes these keys.
     Register,
     /// JSON objects whose fields merge: see `kv::map`.
     Map,

@@ -24,10 +24,10 @@ impl Actor {
     /// repeats a key's old dots.
     ///
     /// Write counters are per partition. A recreated bucket has a new id, which can move a key to a
-    /// partition with a lower counter. With the same actor, a new write to the key could then reuse
-    /// an old dot, and so repeat an ETag. The write could even be lost: another cluster may send
-    /// its copy of the key from the old bucket. That copy's context already contains the dot, so a
-    /// merge would treat the new write as replaced.
+    /// partition with a lower counter. Without a separate actor, a new write to the key could then
+    /// reuse an old dot, and so repeat an ETag. The write could even be lost if another cluster
+    /// sent its copy of the key from the old bucket. That copy's context already contains the dot,
+    /// so a merge would discard the new write as already replaced.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {

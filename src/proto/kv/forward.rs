@@ -4,9 +4,9 @@
 //!
 //! An owner confirms receipt immediately, and then has half of the time until the write's deadline
 //! to send the result. If the confirmation or the result times out, the write is sent to the next
-//! owner. Both owners may then apply the write. They use the same operation id, so a later merge
-//! detects the duplicate. That does not work for a counter increment in a `map` bucket, which would
-//! count twice. Such writes use [`WriteForwarder::at_most_once`].
+//! owner. Both owners may then apply the write. Both use the same operation id, so a later merge
+//! detects the duplicate. But a counter increment in a `map` bucket would count twice. Such writes
+//! use [`WriteForwarder::at_most_once`].
 //!
 //! An owner that timed out is *overdue*: it may only be slow, and its result is still accepted.
 //! When no other owner is left to try, the forwarding node waits a while longer for that result.
@@ -29,7 +29,8 @@ const OVERDUE_WAIT_MS: u64 = QUORUM_WAIT_MS;
 pub enum Input {
     /// The owner has received the write and is working on it.
     Received,
-    /// The owner has done nothing and will do nothing. Another owner may try.
+    /// The owner will not act on this message, so another owner may try. The owner has not applied
+    /// the write, unless it sent `Received` earlier.
     Declined,
     /// The owner accepted the write but stored nothing, because of a local fault. Another owner may
     /// try.
@@ -142,8 +143,8 @@ impl WriteForwarder {
                 self.next_timeout_ms = now_ms + self.deadline_ms.saturating_sub(now_ms) / 2;
             }
             Input::Declined => {
-                // An owner that has confirmed receipt declines only a duplicate of the forwarded
-                // message. It may still apply the write from the original message.
+                // A decline after a confirmation means that the owner got the message twice and
+                // declined the second copy. It may still apply the first.
                 self.may_be_applied |= self.is_receipt_confirmed;
                 self.try_next_owner(now_ms);
             }

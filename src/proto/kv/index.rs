@@ -2,9 +2,9 @@
 //! index rows from its own copies of the keys. The rows are not replicated
 //! (`docs/internals/adr/0033-indexes.md`).
 //!
-//! Each index row is a single byte string. It also marks a place in the index's sort order, so the
-//! code calls it a *position*. It consists of the *term* (the truncated and escaped field value), a
-//! separator and the key:
+//! Each index row is a single byte string, which the code calls a *position* because it also serves
+//! as a scan cursor. It consists of the *term* (the truncated and escaped field value), a separator
+//! and the key:
 //!
 //! ```text
 //! position = [the value, cut to 256 bytes, with each byte 0 escaped as 0 255] 0 0 [key]
@@ -91,8 +91,7 @@ impl Type {
 }
 
 /// Encodes a number as sortable bytes: the nearest `f64`, followed by the rounding error. The error
-/// is 0 unless the number is an integer. It distinguishes large 64-bit integers that round to the
-/// same `f64`.
+/// is recorded only for integers, to distinguish large ones that round to the same `f64`.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the float of a whole number is whole, and fits as that does"

@@ -402,7 +402,7 @@ pub fn without_add_notes(object: Object) -> Object {
 }
 
 /// Returns two flags: whether any field holds an integer that was assigned with `set`, and whether
-/// any counter was changed with `add`.
+/// any field holds a counter that was changed with `add`.
 pub fn integer_write_kinds(object: &Object) -> (bool, bool) {
     let mut flags = (false, false);
     MapRecord::from_object(object)
@@ -435,11 +435,11 @@ pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
     latest_reset_stamp.map(|stamp| (stamp.0 >> 16) + edit::RESET_RETENTION_MS)
 }
 
-/// Returns the record's visible sibling with a version that a sink (an exporter of changes) can
-/// order. Versions compare by timestamp and then by dot. A merge can change the record without
-/// raising its timestamp, and the visible dot is only a hash. So the dot's node id is replaced with
-/// the sum of the context's write counters. At equal timestamps, the record that has seen more
-/// writes then has the higher version.
+/// Returns the record's visible sibling, with its dot adjusted so that a sink (an exporter of
+/// changes) can order the record's versions. Versions compare by timestamp and then by dot. A merge
+/// can change the record without raising its timestamp, so the dot must break such ties. The
+/// visible dot is only a hash, so its node id is replaced with the sum of the context's write
+/// counters. The version that has seen more writes then sorts higher.
 pub fn sink_version(object: &Object) -> Option<Sibling> {
     let visible = object.siblings.first()?;
     let actor = Actor {
@@ -559,9 +559,9 @@ fn top_level_fields(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
         .unwrap_or_default()
 }
 
-/// Combines a record and its strong fields into one value. `strong_names` lists the names of the
-/// strong fields. If `record` has fields with these names, they are omitted. Replication from
-/// another cluster can put such fields into `record`.
+/// Combines a record and its strong fields, named by `strong_names`, into one value. Fields with
+/// these names are taken only from `strong_object`. They are ignored in `record`, where replication
+/// from another cluster can put them.
 pub fn with_strong_fields(
     record: Option<&Object>,
     strong_object: Option<&Object>,

@@ -211,9 +211,9 @@ impl Object {
             .max()
     }
 
-    /// The highest timestamp in the object. After the object is purged (removed from disk), new
-    /// versions of the key must exceed it. Deduplication records are included, because a strongly
-    /// consistent key stores the timestamp of its deletion only there.
+    /// The highest timestamp in the object. If the object is purged (removed from disk), later
+    /// versions of the key must get a higher timestamp than this. Deduplication records count too,
+    /// because only they hold the timestamp of a strongly consistent key's deletion.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.siblings
             .iter()
@@ -317,9 +317,9 @@ pub enum Condition {
     Absent,
     /// `If-Match`: one of these ETags matches. `*` matches any value.
     MatchesEtag(Vec<String>),
-    /// Every stored version must be older than the given timestamp. The new version gets the given
-    /// timestamp, unless the key is strongly consistent. Requires the cluster's data format level
-    /// to be at least 4.
+    /// Every stored version must be older than the given timestamp. That timestamp also becomes the
+    /// new version's, unless the key is strongly consistent. Requires version (level) 4 of the
+    /// cluster's data format.
     OlderThan(Stamp),
 }
 
@@ -350,12 +350,12 @@ pub struct Update {
 }
 
 impl Update {
-    /// Omits the deduplication record, to save space. Call this if no node will apply the operation
-    /// a second time. The records of a frequently written key are as large as a small value, and
-    /// are part of every message and disk write for that key.
+    /// Makes the write store no deduplication record. Call this if no node will apply the operation
+    /// a second time. It saves space: a frequently written key accumulates records, and they are
+    /// part of every message and disk write for that key.
     ///
-    /// Deletions and operations with an idempotency key still get a record. A deletion needs its
-    /// record to delay the purge of the tombstone.
+    /// Deletions and operations with an idempotency key still get a record. A deletion's record
+    /// delays the purge of its tombstone.
     pub fn mark_as_never_repeated(&mut self) {
         if !self.has_idempotency_key && self.action != Action::Delete {
             self.dedup_until_ms = None;
@@ -378,7 +378,7 @@ pub struct NewVersion {
     /// This node's wall clock, which decides whether a value has expired.
     pub now_ms: u64,
     /// How far `now_ms` is behind the clocks of most other nodes. A time to live is extended by
-    /// this much.
+    /// this much, so that the value does not expire early on those nodes.
     pub clock_lag_ms: u64,
     /// The highest timestamp of the tombstones that this node has purged (`proto::cluster::purge`).
     /// A write to an empty key must get a higher timestamp. The key's purged tombstone may still
@@ -393,10 +393,9 @@ pub struct NewVersion {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DedupClock {
     pub now_ms: u64,
-    /// Whether the node has just started. The stored expiry times may then refer to the monotonic
-    /// clock of the previous process, so they are unreliable. Every record therefore still
-    /// deduplicates, even if it appears expired. But only records that appear unexpired count
-    /// towards the limit on idempotency keys per object.
+    /// Whether the node has just started. Stored expiry times are then unreliable, because they may
+    /// refer to the previous process's monotonic clock. So a record that appears expired still
+    /// deduplicates retries. It does not count towards the limit on idempotency keys per object.
     pub has_just_started: bool,
 }
 

@@ -272,9 +272,9 @@ impl KeyedObject {
                 }
             }
             Kind::Siblings => {
-                // Clear each deduplication record's client context, to save space. The context must
-                // stay `Some`, which marks a record that has an idempotency key. A merge uses that
-                // mark to choose which records to drop.
+                // Empty each deduplication record's `client_context`, to save space. Keep it
+                // `Some`, because that marks a record with an idempotency key. A merge limits the
+                // number of records with and without such a key separately.
                 for client_context in object
                     .dedup_records
                     .iter_mut()
@@ -385,10 +385,11 @@ pub struct TooFewOwners {
     pub needed_count: usize,
 }
 
-/// Chooses the partitions to read from each node, so that each partition is read from as many
-/// owners as its quorum rule needs. `tiers` groups the nodes by preference, best tier first. Within
-/// a tier, the node that can serve the most remaining partitions is chosen first, so that few nodes
-/// are queried. `unavailable` lists the partitions that each node cannot serve.
+/// Chooses which partitions to read from each node. Each partition is assigned to as many owners as
+/// its quorum rule needs. `unavailable` lists the partitions that each node cannot serve.
+///
+/// `tiers` groups the nodes by preference, best tier first. Within a tier, the node that can serve
+/// the most remaining partitions comes first, so that few nodes are queried.
 pub fn assign_partitions(
     rules: &[(PartitionId, Quorum)],
     tiers: &[Vec<NodeId>],

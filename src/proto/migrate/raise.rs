@@ -53,10 +53,10 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         return RaiseStep::WaitFor(*node);
     }
 
-    // If a member is still recorded with an unsupported release, announce a supported release on
-    // its behalf. The member may be permanently down, or unable to announce its release. Waiting
-    // for it would keep the format level too low for any node to serve data. If the member returns
-    // with its old binary, the other nodes refuse it.
+    // Announce a supported release on behalf of a member that is still recorded with an unsupported
+    // one. The member may never do so itself, for example if it is permanently down. Waiting for it
+    // would block the raise, and no node serves data before the raise. If the member returns with
+    // its old binary, the other nodes refuse it.
     if let Some((node, member)) = unsupported_members.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement {

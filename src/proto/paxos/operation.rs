@@ -77,8 +77,8 @@ pub struct Request {
     /// operation had in that proposal. The list starts with the first proposal in which the
     /// operation changed the state, and includes every later retry.
     ///
-    /// Each `Ballot` here holds the dot and timestamp of the first version that the proposal
-    /// writes. The dot equals that of the proposal's ballot, but the timestamp may be higher.
+    /// Each `Ballot` here is the first version that the proposal writes. Its dot equals that of the
+    /// proposal's Paxos ballot, but its timestamp may be higher.
     pub(super) attempts: Vec<(Ballot, OperationOutcome)>,
 }
 
@@ -167,10 +167,13 @@ fn is_proposal_record(record: &DedupRecord) -> bool {
 }
 
 impl CellState {
-    /// Determines whether an earlier attempt of `request` took effect. For each proposer, the state
-    /// records the last proposal that took effect. One record is enough, because a proposer has
-    /// only one proposal per key in flight. An attempt that matches the record took effect, and a
-    /// newer attempt did not. For an older attempt, the outcome is unknown.
+    /// Determines whether an earlier attempt of `request` took effect. The state records each
+    /// proposer's last proposal that took effect. If an attempt is that proposal, it took effect.
+    /// If it is newer, it did not. If it is older, or the record may have been pruned, the outcome
+    /// is unknown.
+    ///
+    /// One record per proposer is enough, because a proposer has only one proposal per key in
+    /// flight.
     pub(super) fn earlier_attempts_of(&self, request: &Request) -> EarlierAttempts {
         if Mutant::RetryBlindly.is_on() {
             return EarlierAttempts::NoEffect;
@@ -199,9 +202,9 @@ impl CellState {
     /// Returns the version for a proposal's writes: `candidate`, with its timestamp raised above
     /// all earlier versions if necessary.
     ///
-    /// An earlier version can exceed `candidate` although its ballot was lower. A proposal that
-    /// skips the prepare round keeps the old timestamp in its ballot, but gives its version the
-    /// current time.
+    /// A higher ballot does not guarantee a higher version. A proposal that skips the prepare round
+    /// keeps an old timestamp in its ballot, but gives its version the current time. That version
+    /// can exceed the ballot of a later proposal.
     pub(super) fn next_version(&self, candidate: Ballot) -> Ballot {
         match self.dedup_records.last() {
             Some(newest) if (newest.stamp, newest.dot) >= (candidate.stamp, candidate.dot) => {
@@ -332,9 +335,9 @@ impl CellState {
         if let QueueStep::PutByJob(_, parent_job, _) = step
             && row.jobs.iter().all(|job| job.id != *parent_job)
         {
-            // The new job is enqueued by a parent job that is no longer live. If both have the same
-            // idempotency key, drop the record of that key. Otherwise the new job would count as a
-            // duplicate of the parent and never run.
+            // A job (the parent) enqueues the new job, but is no longer among this row's live jobs.
+            // Drop the parent's idempotency record if the new job has the same key. Otherwise the
+            // new job would count as a duplicate of the parent and never run.
             self.dedup_records.retain(|record| {
                 is_proposal_record(record)
                     || Some(record.op_id) != idempotency_key

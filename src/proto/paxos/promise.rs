@@ -29,9 +29,9 @@ impl Promise {
     /// Creates a promise for a new key whose name this node has just generated at random, so that
     /// no other request will create the key.
     ///
-    /// Such a key needs no prepare round, whose purpose is to find a value chosen under a lower
-    /// ballot. Nobody else writes the key, so a lower ballot can at most have chosen that the key
-    /// is absent. And once an owner has accepted this node's value, it rejects lower ballots.
+    /// Such a key needs no prepare round. That round looks for a value that was chosen under a
+    /// lower ballot, but nobody else has written one. A lower ballot cannot overwrite this node's
+    /// value either, because an owner that has accepted the value rejects lower ballots.
     pub fn for_unused_key((epoch, purge_floor): (u64, u64)) -> Self {
         Self {
             ballot: Ballot::ZERO,
@@ -43,10 +43,11 @@ impl Promise {
     /// If the promise is still valid, returns the cell (the key's Paxos state) on which the next
     /// proposal may build. `local_copy` is this node's replica of the key.
     ///
-    /// The promise is valid only while the epoch and the purge floor are unchanged. An owner
-    /// normally rejects a stale proposal because it stores a higher ballot, but a purge removes
-    /// that ballot. The raised floor then rejects the proposal. The epoch matters because the
-    /// owners of a later epoch do not know the raised floor.
+    /// The promise is valid only while the epoch and the purge floor are unchanged. Another node
+    /// may have made a proposal since, and the owners must then reject this node's. Normally they
+    /// do so because they store the other node's higher ballot. A purge removes that ballot, so
+    /// they must reject the outdated floor instead. The owners of a later epoch may not know the
+    /// raised floor, so they must reject the outdated epoch.
     pub fn into_base_cell(
         self,
         local_copy: Option<&Object>,

@@ -372,10 +372,9 @@ impl<T> Proposer<T> {
         let state_before_batch = has_retries.then(|| state.clone());
         let batch = select_batch(&mut self.queue, ballot);
 
-        // The clocks in `params` were read before the prepare round, so advance them by its
-        // duration. Another proposer may have stored an idempotency key during that round. By the
-        // old clock reading, that key's expiry would lie further ahead than its maximum lifetime
-        // allows, so the key would be pruned as invalid.
+        // The clocks in `params` were read before the prepare round, so add that round's duration.
+        // Another proposer may have stored an idempotency key during the round. By the old reading,
+        // that key would have more than its maximum lifetime left, and would be pruned as invalid.
         let (mut context, mut retention) = (params.context, params.retention);
         context.time.now_ms += now_ms.saturating_sub(*started_at_ms);
         retention.clock.now_ms += now_ms.saturating_sub(*started_at_ms);
@@ -476,8 +475,8 @@ impl<T> Proposer<T> {
         );
     }
 
-    /// Aborts the proposal, and schedules a retry after a random pause. The pause is at most
-    /// `base_pause_ms`, doubled for each consecutive failure.
+    /// Aborts the proposal, and schedules a retry after a random pause. The pause's upper bound is
+    /// `base_pause_ms`, doubled for each consecutive failure and capped at `PAUSE_MS_MAX`.
     fn abort_proposal(&mut self, base_pause_ms: u64, now_ms: u64) {
         let Some(Proposal { ballot, .. }) = self.proposal.take() else {
             return;
@@ -568,8 +567,8 @@ fn select_batch<T>(
     });
     let mut batch: Vec<_> = (0..BATCH_REQUESTS_MAX).zip(eligible_requests).collect();
 
-    // No request has a response yet, so every order is linearizable. `UndoTake`, which cancels a
-    // worker's lease on a queued job, comes first, before another operation can treat that lease as
+    // No request has a response yet, so every order is linearizable. `UndoTake` cancels a worker's
+    // lease on a queued job. It comes first, so that no other operation treats that lease as
     // expired. Reads come last, so that they return the newest value. The rest is shuffled, because
     // in arrival order the client with the lowest latency would win every compare-and-set.
     batch.sort_by_cached_key(|(arrival_index, queued)| {

@@ -1,6 +1,7 @@
-//! An in-memory table of the presence ids of one bucket that devices renew at this node. A device
-//! renews its id to stay online, and the node stores a row (a [`PresenceClaim`]) for that id. The
-//! table tracks when each id expires, and whether its row is known to be stored.
+//! Tracks which devices are online at this node, in memory and for one bucket. A device stays
+//! online by periodically renewing its *presence id*, like a lease. For each id, the node stores a
+//! *row* (a [`PresenceClaim`]) that the other nodes can read. This table tracks when each id
+//! expires, and whether its row is known to be stored.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -66,7 +67,8 @@ impl RenewalTable {
         entry.state == RowState::Stored(row.digest())
     }
 
-    /// Counts an id against the limit of the first device or token that renews it.
+    /// Counts the id against the limit of `holder`, the device or token that renews it. Does
+    /// nothing if the id already has a holder.
     pub fn assign_holder(&mut self, id: &str, holder: NonZeroU64) {
         if let Some(entry) = self.entries.get_mut(id)
             && entry.holder.is_none()
@@ -163,8 +165,8 @@ impl RenewalTable {
             .is_some_and(|entry| entry.expires_ms <= now_ms)
     }
 
-    /// Records that the row was removed. An id that was renewed meanwhile stays in the table, and
-    /// its row is written again.
+    /// Removes an expired id's entry. Call this after the id's row was deleted. If the id was
+    /// renewed meanwhile, its entry stays, and a renewal writes the row again.
     pub fn record_row_removed(&mut self, id: &str, now_ms: u64) {
         if self.is_expired(id, now_ms)
             && let Some(holder) = self.entries.remove(id).and_then(|entry| entry.holder)

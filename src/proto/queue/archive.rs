@@ -51,9 +51,10 @@ impl Job {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// A hash of the whole job. After a job is archived, its eviction from the group identifies it
-    /// by this hash. If the job is retried and dies again before the eviction arrives, the hash
-    /// differs. So the eviction cannot remove that newer state, which is not archived yet.
+    /// A hash of the whole job. After the job is copied to the archive, it is evicted from its
+    /// group only if this hash still matches. The job may have been retried and died again in
+    /// between. Its hash then differs, so the eviction spares the newer state, which is not
+    /// archived yet.
     pub fn fingerprint(&self) -> Tag {
         Tag(xxhash_rust::xxh3::xxh3_64(self.to_json().as_bytes()))
     }

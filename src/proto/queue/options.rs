@@ -1,6 +1,6 @@
-//! The options of a job, with their defaults and limits. Their JSON is a stored format: an app
-//! object (a stateful object of the deployed app) saves the options in its own row when it enqueues
-//! a job.
+//! The options of a job, with their defaults and limits. Their JSON is a stored format, because an
+//! *app object* saves the options in its state when it enqueues a job. An app object is a stateful
+//! object of the user's deployed app.
 
 use serde::{Deserialize, Serialize};
 

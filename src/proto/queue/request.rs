@@ -9,9 +9,9 @@ use super::row::{JobStage, QueueRow};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 
-/// In `Offer` and `Wait`, the sender is handling a worker's dequeue, and `now_ms` is its current
-/// time. The sender uses the same time for the dequeue itself, so both nodes agree on which jobs
-/// are ready.
+/// A request about one queue. A node sends `Offer` and `Wait` while it looks for a job for a
+/// worker. Their `now_ms` is the time that the sender also uses for the dequeue, so both nodes
+/// agree on which jobs are ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueRequest {
     /// Requests the keys of up to `limit` ready rows.

@@ -123,8 +123,8 @@ pub struct Span {
     pub start_ms: u64,
     #[serde(rename = "ms")]
     pub duration_ms: u64,
-    /// Replaces `start_ms` while `start_ms` lies in the future because the clock has jumped back.
-    /// `start_ms` is retained, because the clock may be wrong now and be corrected later.
+    /// A temporary start time, used after the clock has jumped back and left `start_ms` in the
+    /// future. `start_ms` is kept, because it applies again if the clock is corrected.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "again")]
     pub substitute_start_ms: Option<u64>,
@@ -311,8 +311,8 @@ impl RowHeader {
     }
 
     /// The time until a take could succeed, or `None` if the row has no live job. An earlier take
-    /// would waste a Paxos round. Returns 0 if the row's time lies in the future after a clock
-    /// jump.
+    /// would waste a Paxos round. Returns 0 if a clock jump has left the row's time in the future,
+    /// because a take then corrects the row's times.
     pub fn ready_in_ms(self, now_ms: u64) -> Option<u64> {
         let remaining_ms = self.ready_at_ms?.saturating_sub(now_ms.max(self.time_ms));
         Some(if is_in_the_future(self.time_ms, now_ms) {
@@ -410,8 +410,8 @@ impl QueueRow {
     /// running.
     ///
     /// Call this after a restore from a backup, because the job's worker will never report a
-    /// result. The job should rerun at once, while the deployed app's stateful objects still
-    /// remember the idempotency keys of its earlier calls. Those calls are then not executed twice.
+    /// result. The job should rerun at once, because it may repeat its calls to the deployed app's
+    /// objects. The objects deduplicate those calls only until the calls' idempotency keys expire.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
             return false;

@@ -65,8 +65,9 @@ pub enum QueueStep {
     /// A put by a parent job that runs in the deployed app. The `Tag` is the parent's id. If the
     /// parent is dead, a put with the parent's idempotency key does not count as a duplicate.
     PutByJob(NewJob, Tag, Reserve),
-    /// A take that does not count as an attempt yet. It is for workers that survive a job's crash.
-    /// Such a worker counts the attempt afterwards, with [`Report::FailAndCountAttempt`].
+    /// A take that does not use an attempt up front. It is for workers that keep running when a job
+    /// crashes, and so can always report the failure. [`Report::FailAndCountAttempt`] then uses the
+    /// attempt.
     UnchargedTake {
         lease_ms: u64,
     },
@@ -123,9 +124,9 @@ pub enum Reserve {
     /// For a put by a job that has already enqueued other jobs in the target group. If this put
     /// failed, the job would run again and repeat its earlier puts.
     Single,
-    /// For a put by a job whose own group is at least as full as the target group. This prevents a
-    /// deadlock between full groups whose jobs put into each other's groups: the job of the fullest
-    /// group can always make progress.
+    /// For a put by a job whose own group is at least as full as the target group. Jobs of two full
+    /// groups could otherwise deadlock, each waiting for room in the other's group. With this
+    /// reserve, the job of the fuller group can always make progress.
     Double,
 }
 
@@ -466,9 +467,9 @@ impl QueueRow {
             };
         }
 
-        // An app object (the only caller that sets the enqueue time) may repeat its put after the
-        // queue has forgotten the idempotency key. Derive the job id from that key, so that the
-        // original job and its duplicate get the same id. Workers can then detect the duplicate.
+        // Only app objects set `enqueued_ms`. They may repeat a put after the queue has forgotten
+        // its idempotency key, which creates a duplicate job. Derive the job id from that key, so
+        // that both jobs get the same id and workers can detect the duplicate.
         let id = if new_job.enqueued_ms.is_some() {
             idempotency_hash.unwrap_or(id)
         } else {

@@ -26,8 +26,8 @@ pub const LOOKAHEAD_MS: u64 = 10 * SKEW_MS;
 /// How long an offered row is reserved. If the row has not changed by then, no worker has taken its
 /// job, so it is offered again.
 const RESERVATION_MS: u64 = 1_000;
-/// To save a network hop, an ungrouped job may overtake older jobs if this node is its primary. It
-/// may overtake only jobs that became ready at most this much earlier.
+/// A job without a group may be served before older jobs if this node is its row's primary, which
+/// saves a network hop. The older jobs must have become ready at most this much earlier.
 const OVERTAKE_MS: u64 = 100;
 /// How many of the oldest ready rows are searched for a job that may overtake.
 const OVERTAKE_ROWS_MAX: usize = 64;

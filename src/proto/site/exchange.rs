@@ -41,9 +41,9 @@ pub const MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 4 * BATCH_BYTES_T
 pub const BATCH_KEYS_MAX: usize = 500;
 /// The most keys in [`BucketDiff::sample_keys`].
 const SAMPLE_KEYS_MAX: usize = 10;
-/// The version (level) of the data format that every site accepts. At this level, the objects of
-/// `map` buckets omit the [deduplication records](map::KeyedAdds) for counter increments. Those
-/// records need level 4.
+/// The version (level) of the data format that every site accepts. Objects of `map` buckets are
+/// sent at this level without the [deduplication records](map::AddNotePolicy) of their counter
+/// increments, because those records need level 4.
 pub const BASE_FORMAT_LEVEL: FormatLevel = crate::level::LEVEL_ONE;
 /// The stored offset between the sites' clocks is corrected only if it is wrong by more than this.
 /// Each correction costs a write to the cluster's Raft log.
@@ -178,11 +178,11 @@ pub fn is_valid_object(object: &Object, kind: Kind) -> bool {
 
 /// Returns how much longer a bucket that the sites share must retain this tombstone.
 ///
-/// In a `map` bucket, a tombstone stores how much the deletion removed from each counter. Suppose
-/// the tombstone is purged early and the key is written again. The new version lacks those amounts,
-/// and replaces the tombstone on the other site too. If that site has concurrently incremented a
-/// counter, the merge no longer subtracts the removed amount, so the whole deleted count comes
-/// back.
+/// In a `map` bucket, a tombstone stores the value that each counter had when it was deleted. If
+/// the other site concurrently increments a counter, the merge subtracts that stored value, so only
+/// the new increment survives. Purging the tombstone early would lose the stored values: a later
+/// write of the key would lack them, and would replace the tombstone on the other site too. The
+/// whole deleted count would then come back.
 pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
     match map::resets_expire_at_ms(object) {
         Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),
@@ -339,7 +339,7 @@ pub type RequestedComparison = (u64, Result<Vec<BucketDiff>, String>);
 /// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
-    /// Requests the terms of the invite, and a description of its buckets.
+    /// Requests the link settings of the invite, and a description of its buckets.
     GetOffer,
     Retired1(crate::retired::Retired),
     Status(SiteStatusReport),

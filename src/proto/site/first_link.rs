@@ -1,7 +1,7 @@
 //! Decides whether a bucket that exists on two sites (clusters) may be linked, that is, replicated
-//! between them. Linking merges all data of both sites, including deleted keys, as if the sites had
-//! merely been partitioned. That is correct only for data with a common history, so existing data
-//! can prevent the link.
+//! between them. Linking merges all data of both sites, including deleted keys, as after a network
+//! partition. That is correct only for data with a common history, so a bucket may be refused if
+//! both sites already hold data in it.
 
 use serde::{Deserialize, Serialize};
 

@@ -57,9 +57,9 @@ pub struct SourceImportState {
     /// remove too many keys.
     pub blocked_file: Option<FileHash>,
     pub approved_file: Option<FileHash>,
-    /// The bucket's key count before the first blocked import. The percentage of keys that a file
-    /// would remove is computed from this count. The current count would understate that
-    /// percentage, because a blocked import may still add its new rows.
+    /// The bucket's key count before the first blocked import. It is the base for the percentage of
+    /// keys that a file would remove. A blocked import may still add rows, so the current count
+    /// would understate that percentage.
     pub key_count_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
@@ -261,8 +261,9 @@ impl Source {
     ) {
         if run.outcome() == LedgerOutcome::Missed {
             self.consecutive_misses = self.consecutive_misses.saturating_add(1);
-            // A miss writes nothing, so the bucket still contains the imported file. Advance the
-            // file's fencing token, so that the next attempt can still skip importing that file.
+            // A miss writes nothing, so the bucket still contains the imported file. Advance
+            // `imported_file.fence` to this attempt, so that the next attempt can still skip the
+            // import of an unchanged file.
             if let Some(imported_file) = &mut self.import_state.imported_file
                 && imported_file.fence + 1 == fence
             {
@@ -306,8 +307,9 @@ impl Source {
     }
 
     /// Returns the failure that needs an operator's attention, if any. Consecutive misses are
-    /// reported only once they reach `ALARM_MISSES_MIN` and outnumber the cluster's members. Every
-    /// member should get a try, because the file may be reachable from only one of them.
+    /// reported only once there are at least `ALARM_MISSES_MIN`, and more than the cluster has
+    /// members. This gives every member a try, because only one of them may be able to reach the
+    /// file.
     pub fn failure_to_report(&self, task: &Task, member_count: usize) -> Option<ImportFailure> {
         let last_history_row = task
             .ledger_rows
@@ -328,8 +330,8 @@ impl Source {
 }
 
 impl SourceCommand {
-    /// Builds the command that stores `put`: [`Self::PutWithTableOptions`] if the definition has table
-    /// options, and otherwise `Put`.
+    /// Builds the command that stores `put`: [`Self::PutWithTableOptions`] if the definition has
+    /// table options, and otherwise `Put`.
     pub fn put(name: String, put: PutSource) -> Self {
         let table = put.definition.table_options.clone();
         let put = Box::new(put);

@@ -6,9 +6,9 @@ use super::definition::Definition;
 use super::ledger::{LedgerOutcome, RunResult};
 use super::state::Task;
 
-/// A run counts as failing if its program has still not been reached this long after the scheduled
-/// time. Such a run will not recover by itself. Without this limit, the failure would show only
-/// much later, when the run's start deadline passes and the task's history records it.
+/// A run counts as failing if no attempt has reached its program this long after the scheduled
+/// time. Such a run will not recover by itself. The task's history would show the failure only much
+/// later, once the run is too late to start.
 const PROGRAM_UNREACHED_MS: u64 = 60_000;
 /// A continuous task is restarted at once after a failure. It counts as failing after this many
 /// failures within [`RESTART_WINDOW_MS`].
@@ -19,8 +19,8 @@ const RESTART_WINDOW_MS: u64 = 10 * 60_000;
 /// for a service manager to restart the program.
 const RESTART_GRACE_MS: u64 = 30_000;
 
-/// Describes how a task's process exited. `note` is the text of the run's result, from which only
-/// the exit status or signal number is taken. The note has these only if the process was started by
+/// Describes how a task's process exited. Takes only the exit status or signal number from `note`,
+/// the text of the run's result. Returns `None` if the note has neither. Such notes come from
 /// `ringfort alone`, which runs a shell command as a task.
 fn describe_exit(note: &str) -> Option<String> {
     let number_after = |prefix| {

@@ -83,7 +83,7 @@ pub struct TaskAttempt {
     /// The number of this attempt within its run, starting at 1.
     pub number: u32,
     pub began_ms: u64,
-    /// The last node or program that lost this run because it stopped sending heartbeats.
+    /// The most recent holder that was replaced during this run because its heartbeats stopped.
     pub taken_over_from: Option<AttemptHolder>,
 }
 
@@ -118,8 +118,9 @@ impl LedgerRows {
         &self.0
     }
 
-    /// The rows that will never change again, and so may be copied into [`LEDGER_BUCKET`]. Rows
-    /// beyond the first `LEDGER_ROWS_WAITING_MAX` may still be merged into a summary row.
+    /// The rows that will never change again, and so may be copied into [`LEDGER_BUCKET`]. These
+    /// are the first `LEDGER_ROWS_WAITING_MAX`, because `push` may still merge later rows into a
+    /// summary row.
     pub fn final_rows(&self) -> impl Iterator<Item = &LedgerRow> {
         self.0.iter().take(LEDGER_ROWS_WAITING_MAX)
     }

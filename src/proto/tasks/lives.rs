@@ -2,10 +2,9 @@
 //! user's program. It is *enrolled* in this table before it takes a lock, and *retired* once it has
 //! timed out.
 //!
-//! Each lock belongs to a named set of locks, called a *register*. A lock's stored row names the
-//! session that holds it, while this table records whether that session is alive. Retiring a
-//! session thus frees all of its locks at once. A freed lock's row keeps naming the retired session
-//! until another program requests the lock.
+//! Each lock belongs to a named set of locks, called a *register*. A lock stores the session that
+//! holds it, and counts as free if that session is not enrolled here. Retiring a session thus frees
+//! all of its locks without writing to them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -17,8 +17,8 @@ const PROGRAM_NAME_BYTES_MAX: usize = 80;
 /// operator can find it.
 const TIMED_OUT_RETENTION_MS: u64 = 60_000;
 
-/// A program session: one process of a program. Its text form, which the API calls a `life`,
-/// contains all three fields. So any node can parse it without stored state.
+/// A program session: one process of a program. The API calls its text form a `life`. That text
+/// contains all three fields, so any node can rebuild the session without a lookup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramSession {
     pub name: String,
@@ -74,8 +74,8 @@ impl std::fmt::Display for ProgramSession {
 /// The node or program that runs an attempt of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptHolder {
-    /// Without a `session`, the node that runs the attempt by calling the task's URL or app
-    /// function. With a `session`, the node that received the program's request for work.
+    /// If `session` is `None`, the node that runs the attempt by calling the task's URL or app
+    /// function. Otherwise, the node that received the program's request for work.
     pub node_name: String,
     /// The program's session, or `None` if the node itself runs the attempt.
     pub session: Option<ProgramSession>,

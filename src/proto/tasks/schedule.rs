@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
-/// The most cron ticks in one [`Ticks`] series, which becomes one row of a task's history. The
-/// limit keeps the scheduler responsive: it computes cron ticks one by one, and handles no
-/// heartbeats meanwhile.
+/// The most cron ticks in one [`Ticks`] series. (A series becomes one row of a task's history.) The
+/// scheduler computes cron ticks one by one and handles no heartbeats meanwhile, so a series must
+/// not be too long.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// Stored: variants are appended, never reordered.

@@ -48,9 +48,9 @@ const TAKEOVER_GRACE_MS: u64 = 1000;
 /// A node's request to the scheduler. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskRequest {
-    /// Requests an attempt for `holder` to run. `is_repeated` is true if a node repeats the request
-    /// during a program's long poll. Such a repeat does not count as a heartbeat, because the
-    /// program may have died.
+    /// Requests an attempt for `holder` to run. While a program's long poll waits, its node repeats
+    /// this request with `is_repeated` set. A repeat does not count as a heartbeat, because the
+    /// program may have died meanwhile.
     TakeAttempt {
         name: String,
         holder: AttemptHolder,
@@ -151,9 +151,9 @@ pub struct Scheduler {
     /// The ids of the sessions that the scheduler has decided to retire. They get no further lease,
     /// even if the `Retire` command is lost.
     retiring_sessions: BTreeSet<u64>,
-    /// `(current second, starts in that second)`, to enforce `TASK_STARTS_PER_S_MAX`. Each start is
-    /// identified by its task's revision. That is unique: all tasks draw their revisions from one
-    /// counter, and each start gives its task a new revision.
+    /// `(current second, starts in that second)`, to enforce `TASK_STARTS_PER_S_MAX`. A start is
+    /// stored as the revision that its task had before it. No two starts share a revision, because
+    /// all tasks use one revision counter and each start raises it.
     starts_this_second: (u64, BTreeSet<u64>),
 }
 
@@ -578,8 +578,8 @@ impl Scheduler {
         now: LeaderClocks,
     ) -> Result<TaskResponse, TaskError> {
         let session = program.session.clone();
-        // A new leader refuses new sessions at first. Another process may already be using this
-        // program name, and that process needs time to send its heartbeat to the new leader.
+        // A new leader refuses new sessions at first, because it does not know yet which program
+        // names are in use. Existing sessions need time to send it their heartbeats.
         let new_sessions_from_ms =
             self.active_since_ms() + session.timeout_ms.min(HEARTBEAT_TIMEOUT_MS_DEFAULT);
         if is_new && self.had_earlier_leader && now.monotonic_ms < new_sessions_from_ms {
@@ -645,10 +645,10 @@ impl TaskTimers {
                 Decision::NextAttempt { holder },
             ),
             (Some(Run { last_attempt, .. }), _) => {
-                // Back off only if the latest attempt ran and failed. If it could not start the
-                // work, for example because the task's URL was unreachable, retry at once. Such an
-                // attempt raises `task.fence` but is not stored in `last_attempt`, so the filter
-                // below yields `None`.
+                // Back off only if the latest attempt ran and failed. Retry at once if it could not
+                // start the work, for example because the task's URL was unreachable. Such an
+                // attempt is not stored in `last_attempt`, whose token then lags behind
+                // `task.fence`.
                 let failed_attempt = last_attempt
                     .as_ref()
                     .filter(|ended_attempt| ended_attempt.fence == task.fence);
@@ -705,8 +705,8 @@ impl TaskTimers {
             });
         }
 
-        // An attempt can outlast its time limit plus the allowed start delay if the whole cluster
-        // was switched off, for example overnight.
+        // An attempt is too old to retry once its time limit and the allowed start delay have both
+        // passed. This can happen if the whole cluster was switched off, for example overnight.
         let is_too_old = |attempt: &TaskAttempt| {
             now.wall_ms
                 > attempt.began_ms + definition.time_limit_ms + definition.start_delay_ms_max
@@ -788,7 +788,8 @@ impl TaskTimers {
         }
 
         // The cursor was rewound after a backward clock jump, and the clock has now jumped forward
-        // again. Restore the earlier cursor at once, before a second rewind can overwrite it.
+        // again. Restore the cursor from before the rewind, by skipping zero ticks at that time. Do
+        // so at once, because a second rewind would overwrite the saved cursor.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";

@@ -5,8 +5,8 @@
 //! is the node or external program that executes it, and its *fence* is its fencing token. The
 //! *ledger* is the task's history.
 //!
-//! Commands carry precomputed ticks, so applying them needs no time zone table. Nodes of different
-//! releases thus reach the same state.
+//! Commands carry precomputed ticks, so applying them needs no time zone database. Nodes thus reach
+//! the same state even if their releases bundle different databases.
 //!
 //! Invariants: each fencing token is issued once. Every tick up to the cursor either belongs to the
 //! current run or has a ledger row. A decision of the scheduler is applied only if it comes from
@@ -528,9 +528,9 @@ impl Task {
             return None;
         }
 
-        // Had the clock advanced gradually, all ticks before `cursor_before_rewind_ms` would have
-        // been handled. An unhandled tick before that time therefore shows a jump. It also counts
-        // as a jump if the clock is past that time by more than the allowed start delay.
+        // Had the clock advanced gradually, every tick before `cursor_before_rewind_ms` would have
+        // been handled by now. So an unhandled tick before that time shows a jump. So does a clock
+        // that is already past that time by more than the allowed start delay.
         let has_clock_jumped = now_ms
             > self.cursor_before_rewind_ms + self.definition.start_delay_ms_max
             || self
@@ -544,10 +544,10 @@ impl Task {
     /// Whether the cursor must move back to the present, because the clocks have stepped back. A
     /// cursor in the future makes upcoming ticks count as already handled.
     ///
-    /// The task cannot know whether the old or the new time is right. It never rewinds after a step
-    /// of up to `CLOCK_STEP_MS_MAX`, and always after one above `CURSOR_AHEAD_MS_MAX`. In between,
-    /// it rewinds if the next tick counts as handled, but neither the current run nor the latest
-    /// ledger rows show that the tick ran.
+    /// The task cannot know whether the old or the new time is right, so the size of the step
+    /// decides. Up to `CLOCK_STEP_MS_MAX`, it never rewinds. Above `CURSOR_AHEAD_MS_MAX`, it always
+    /// rewinds. In between, it rewinds only if the next tick would be lost: the cursor is at or
+    /// past that tick, but neither the current run nor a recent ledger row shows that it ran.
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
         let is_blocked = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_recently(tick_ms);

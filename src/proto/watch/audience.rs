@@ -20,7 +20,7 @@ pub const LINGER_MS: u64 = 15_000;
 /// reconnects.
 const LINGERING_PREFIXES_MAX: usize = 16_384;
 
-/// What a client gets next, with the event number to continue from.
+/// What a client gets next. The client passes the number back as its `last_seen_number`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NextEvent<E> {
     Reset(u64),

@@ -5,9 +5,9 @@
 //! The tracker polls each owner for the keys that have changed there. It does no I/O: its caller,
 //! the driver, sends the polls and performs the reads.
 //!
-//! An acknowledged write is stored on W (the write quorum) of a partition's N owners. Any N − W + 1
-//! owners therefore include one that reports the write, provided that their responses have no gaps.
-//! A report stays pending until a quorum read has included the reporting owner's copy.
+//! An acknowledged write is stored on W (the write quorum) of a partition's N owners. So while at
+//! least N − W + 1 owners respond without gaps, one of them reports the write. The tracker then
+//! reads the key by quorum. It retries until a read has included the reporting owner's copy.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -30,9 +30,9 @@ const RESET_INTERVAL_MS: u64 = 5000;
 /// reset is cheaper than reading them all.
 const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
 const CONCURRENT_READS_MAX: usize = 128;
-/// The size of each of the two generations of the last-read cache. When the young generation is
-/// full, it replaces the old one. The cache avoids a second read when several owners report the
-/// same change.
+/// The last-read cache avoids a second read when several owners report the same change. It has two
+/// generations, each with up to this many keys. When the young generation is full, it replaces the
+/// old one.
 const LAST_READS_PER_GENERATION: usize = 8192;
 /// How often the driver calls [`Tracker::tick`].
 pub const TICK_MS: u64 = 250;
@@ -68,10 +68,10 @@ struct PendingRead {
 #[derive(Debug)]
 struct LastRead {
     read_context: Context,
-    /// The causal context that an owner reported for the last deletion. It is set only if the read
-    /// found no object, as happens after a deletion in a strong (linearizable) bucket or after a
-    /// tombstone purge. `read_context` is then empty, so only this field distinguishes one deletion
-    /// from the next.
+    /// The causal context that an owner reported for the key's last deletion. A read finds no
+    /// object after a deletion in a strong (linearizable) bucket, or after a tombstone purge.
+    /// `read_context` is then empty, so only this field distinguishes one deletion from the next.
+    /// Empty if the read found an object.
     deletion_context: Context,
 }
 
@@ -363,8 +363,8 @@ impl Tracker {
                 return Some(TrackerEffect::Read { key, reporter });
             }
 
-            // Any remaining reports come from unresponsive owners. The reported write may still be
-            // acknowledged to its client, so defer the read until one of them responds again.
+            // Any remaining reports come from unresponsive owners. Keep them, because the reported
+            // write may still succeed. Defer the read until one of those owners responds again.
             if !pending_read.reports.is_empty() {
                 self.deferred_keys.insert(key.clone());
                 self.merge_pending(
@@ -389,9 +389,9 @@ impl Tracker {
         let mut has_changed = false;
         let has_new_reports = self.pending_reads.contains_key(key);
         if let Some(read_context) = read_context {
-            // A forced read may have no reporting owner. Such a read produces no event, and is not
-            // cached. If it were cached, later reports of the same change would be dropped as
-            // duplicates.
+            // A forced read may have no reporting owner. Such a read produces no event, so it must
+            // not be cached: a later report of the change would be dropped as a duplicate, and no
+            // client would be notified.
             if let Some((_, reported_context)) = pending_read
                 .reports
                 .iter()

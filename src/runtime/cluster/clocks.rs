@@ -107,8 +107,9 @@ impl Cluster {
         version_ms
     }
 
-    /// Waits until version timestamps no longer depend on this node's clock alone. Fails if this
-    /// node has learned too few of its peers' clocks since it started.
+    /// Waits until this node has learned the cluster's time, so that version timestamps do not
+    /// depend on its own clock alone. Fails after `PEER_CLOCK_TIMEOUT`. After the first success, it
+    /// always returns at once.
     pub async fn wait_for_version_clock(&self) -> Result<(), NodeError> {
         let VersionClock {
             valid_until_ms,
@@ -147,9 +148,9 @@ impl Cluster {
         }
     }
 
-    /// Whether this node knows the clocks of all owners, or has run for longer than
-    /// `TASK_POLL_DELAY_MS_MAX`. The result thus always becomes true, so this check suits work that
-    /// must continue while most nodes are unreachable.
+    /// Whether this node knows the clocks of all data-owning nodes, or has given up waiting for
+    /// them. It gives up `TASK_POLL_DELAY_MS_MAX` after its start. So work that waits for this
+    /// check proceeds even if most nodes are unreachable.
     pub fn has_waited_for_clocks(&self) -> bool {
         if time::millis(self.started_at.elapsed()) > TASK_POLL_DELAY_MS_MAX {
             return true;

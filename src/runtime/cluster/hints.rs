@@ -20,12 +20,11 @@ const SEGMENT_BYTES: u64 = 512 * 1024;
 /// The size limit of the open segment. That segment grows beyond `SEGMENT_BYTES` while hints cannot
 /// be saved. At this limit, new hints are dropped.
 const OPEN_SEGMENT_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
-/// The size limit of the hints for all nodes together. It fits 34 million keys of 24 bytes, or
-/// three days at 111 writes a second.
+/// No more hints are saved once the hints for all nodes together reach this size. That is 34
+/// million keys of 24 bytes, or three days at 111 writes a second.
 const DISK_BYTES_MAX: u64 = 1 << 30;
-/// The maximum number of a segment's failed hints that are moved to the end of the queue. If more
-/// hints have failed, the receiving node probably refuses everything, so the same segment is
-/// retried.
+/// Hints whose delivery fails are moved to the end of the queue, up to this many per segment. If
+/// more fail, the receiving node probably refuses everything, so the same segment is retried.
 const REQUEUED_HINTS_MAX: usize = 1000;
 
 /// The last segment of a queue, to which new hints are appended.

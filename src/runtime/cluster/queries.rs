@@ -62,8 +62,8 @@ pub fn json_response(document: &impl Serialize) -> DiagnosisResponse {
     })
 }
 
-/// Whether a peer needs format level 4 or higher to decode this query. The format level is the
-/// version of the stored and transmitted data formats.
+/// Whether a peer can decode this query only if its release supports format level 4. A format level
+/// is a version of the stored and transmitted data formats.
 fn needs_format_level_4(query: &DiagnosisQuery) -> bool {
     matches!(
         query,

@@ -84,8 +84,8 @@ impl Cluster {
             .collect()
     }
 
-    /// The members that were just admitted and whose first message has not arrived. The failure
-    /// detector counts them as down, but they need no action by an operator.
+    /// The members that have just joined the cluster, and have sent no message to this node yet.
+    /// The failure detector counts them as down, but they are probably still starting.
     pub fn arriving_nodes(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
         let peers = self.peer_status();
@@ -253,8 +253,8 @@ impl Cluster {
         report.unreachable_nodes = link_alarms.filter_map(|alarm| alarm.node).collect();
     }
 
-    /// Stores the peers' reports. Subscribers are woken only by a change of status. The load
-    /// metrics wake nobody, because they change with every report.
+    /// Stores the peers' reports. Subscribers are woken only if a peer's status changes. New load
+    /// metrics do not wake them, because the metrics change with every report.
     pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
         let status_of = |(node, peer): (&NodeId, &PeerState)| {
             (

@@ -70,8 +70,8 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // This caller is already inside an optimistic edit (see `Caller::based_on`), and handles
-        // conflicts itself.
+        // A caller with a `base_state` already uses optimistic concurrency control (see
+        // `Caller::based_on`). It handles conflicts itself, so `edit` is not needed.
         if caller.base_state.is_some() {
             self.raft.catch_up().await?;
             return self.try_put_bucket(caller, name, options).await;

@@ -19,9 +19,9 @@ use ringfort_proto::access::scope::Need;
 /// A node refuses operator and admin actions if its last contact with the Raft group is older than
 /// this. So a revoked token can perform those actions for at most this long.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(2);
-/// How long an operator's or admin's request waits for contact. The wait is roughly as long as a
-/// leader election, so requests survive an election. It is also short enough for a refusal to
-/// arrive within two seconds.
+/// How long an operator's or admin's request waits for contact. A leader election takes about this
+/// long, so an election rarely makes a request fail. A refused client still gets its response
+/// within two seconds.
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the request is admitted without recent contact with the Raft group.
@@ -77,11 +77,12 @@ impl Control {
         }
     }
 
-    /// Checks for recent contact, if the action needs it. Waits briefly for contact, because an
-    /// election may be in progress. The wait is extended while large Raft log entries are arriving.
-    /// Fails with [`NodeError::NoContact`] after the wait. Fails at once with
-    /// [`NodeError::NotAMember`] if the caller has a token or session, and this node has left the
-    /// cluster.
+    /// Checks for recent contact, if the action needs it. Waits briefly, because an election may be
+    /// in progress, and longer while large Raft log entries are arriving. Fails with
+    /// [`NodeError::NoContact`] if there is still no contact.
+    ///
+    /// If this node has left the cluster, any caller with a token or session gets
+    /// [`NodeError::NotAMember`] at once.
     pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;

@@ -26,8 +26,8 @@ pub struct ManualEdit {
 }
 
 impl Control {
-    /// Adds an audit entry for a completed edit. That fails without a Raft majority. A failure is
-    /// only logged as a warning, so that data stays editable during such an outage.
+    /// Adds an audit entry for a completed edit. Adding the entry needs a Raft majority. A failure
+    /// is only logged as a warning, so that data stays editable without a majority.
     pub async fn audit_manual_edit(
         &self,
         caller: &Caller,
@@ -41,8 +41,8 @@ impl Control {
         let (action, description) = match edit_kind {
             ManualEditKind::EditValue => (AuditAction::EditValue, "changes a value"),
             ManualEditKind::DeleteValue => (AuditAction::DeleteData, "deletes a value"),
-            // If the upload replaces a file, the cluster's timeline of events records the
-            // replacement separately.
+            // Use `Create` even if the upload replaces a file, because the cluster's event timeline
+            // records the replacement separately.
             ManualEditKind::UploadFile => (AuditAction::Create, "uploads a file"),
             ManualEditKind::DeleteFile => (AuditAction::DeleteData, "deletes a file"),
             ManualEditKind::EnqueueJob => (AuditAction::WriteData, "puts a job"),

@@ -41,15 +41,15 @@ pub struct View {
     /// The members that own a partition.
     pub(crate) owners: BTreeSet<NodeId>,
     buckets: BTreeMap<BucketId, BucketInfo>,
-    /// The hash of each bucket's name, for [`Self::idempotency_scope`]. Older buckets have no
-    /// entry, because that method identifies them by id.
+    /// The hash of each bucket's name, for [`Self::idempotency_scope`]. A bucket that was created
+    /// before these hashes were introduced has no entry.
     name_hashes: HashMap<BucketId, u64>,
     /// Buckets that are replicated with a second site (another cluster).
     linked_buckets: BTreeSet<BucketId>,
     /// Buckets that refuse requests because their restore is unfinished.
     restoring_buckets: BTreeSet<String>,
-    /// The name of each mirror bucket's source, by bucket name. A source is a scheduled import,
-    /// which keeps the mirror bucket equal to a file.
+    /// Maps the name of each mirror bucket to the name of its source. A mirror bucket is kept equal
+    /// to a file by a scheduled import, called a source.
     mirror_sources: BTreeMap<String, String>,
     /// The change log of each bucket that has one. Change logs feed sinks, which deliver changes to
     /// other systems.
@@ -60,10 +60,9 @@ impl View {
     /// Builds the successor of this view. `required_index` stays the same if the change does not
     /// affect data requests.
     ///
-    /// That saves peers from waiting for an irrelevant change. For example, a Raft leader may die
-    /// after it has told only this node that a change is committed. The peers then cannot apply the
-    /// change until the next election. If `required_index` advanced, they could not serve this
-    /// node's requests in the meantime.
+    /// Peers then need not wait for that change. The wait can be long: suppose that the Raft leader
+    /// dies after telling only this node that the change is committed. The peers then cannot apply
+    /// the change until the next election.
     pub fn successor(&self, index: u64, state: Arc<State>) -> Self {
         // Make the comparison below ignore the parts that do not affect data requests, by copying
         // them from the new state.
@@ -188,9 +187,8 @@ impl View {
         }
     }
 
-    /// Refuses a plain key-value write to a queue or a register (a bucket that grants each id to
-    /// one program at a time). Such a write would bypass the queue's state transitions or the
-    /// register's fencing tokens.
+    /// Refuses a plain key-value write to a queue or a register (a bucket of locks). Such a write
+    /// would bypass the queue's state transitions or the register's fencing tokens.
     pub fn check_accepts_plain_writes(&self, bucket: &str) -> Result<(), NodeError> {
         // Fast path for a cluster without registers and queues. Every register has an entry in
         // `fence_floors`, and every queue has an entry in `schemas`.

@@ -153,8 +153,7 @@ fn block_all_threads() {
         return;
     }
 
-    // A task may acquire the lock before `holder_thread` does. That task then releases the lock and
-    // tries again.
+    // Each task locks in a loop, because it may run before `holder_thread` has taken the lock.
     for _ in 0..BLOCKED_TASK_COUNT {
         worker::spawn("drilled lock", async {
             loop {

@@ -1,6 +1,6 @@
 //! Fault injection that tests restarts. While the fault-injection file contains `panic-kept`, a
-//! supervised background task panics each time it is restarted. After too many panics the process
-//! exits, and its supervisor must restart it.
+//! background task panics, is restarted, and panics again. After too many panics the node's process
+//! exits, and the supervisor process must restart it.
 
 use std::path::PathBuf;
 

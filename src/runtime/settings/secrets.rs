@@ -81,9 +81,12 @@ pub fn passwords_to_drop(
     dropped_settings
 }
 
-/// Whether the mail password must be removed along with `changes`. It must if an admin gives the
-/// mail server or its CA a new value, even if that setting was unset before. The stored password
-/// may already be in use, for a server that is set only in a machine's configuration file.
+/// Whether the mail password must be removed along with `changes`. The password is removed if the
+/// mail server is replaced or unset, unless `changes` includes the password itself.
+///
+/// The same applies if an admin changes the server's CA, or sets the server for the first time.
+/// Even before that first time, the password may be in use with a server that is set only in a
+/// machine's configuration file.
 fn drops_mail_password(
     settings: &Settings,
     changes: &SettingChanges,

@@ -140,7 +140,7 @@ impl Configuration {
             .ok_or_else(|| unknown_setting_error(key))
     }
 
-    /// Returns the cluster-wide settings that this machine's local configuration overrides.
+    /// Returns this machine's own values that override cluster-wide settings, by setting name.
     pub fn local_overrides(&self) -> BTreeMap<String, Lock> {
         let machine_config = self.machine.lock();
         let explicit_rows = machine_config

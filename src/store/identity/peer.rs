@@ -1,12 +1,11 @@
 //! The certificate that a node presents to other nodes. It names the cluster and the node. It is
-//! valid for client authentication only, so it cannot replace the server certificate that the node
-//! presents to clients. It needs no expiry date, because peers accept a node only while it is a
-//! cluster member.
+//! valid for client authentication only, so it cannot be used as a server certificate. It needs no
+//! expiry date, because peers accept a node only while it is a cluster member.
 //!
-//! A *voucher* is a further certificate for the node's key, signed by the member that admitted the
-//! node. A peer that does not know the node's key yet can verify the voucher with that member's
-//! key. In `node.pem` the node's certificate is followed by its voucher, and then by the admitting
-//! member's own vouchers.
+//! Peers pin each member's public key, but may not know a new node's key yet. So a new node also
+//! presents a *voucher*: a second certificate for its key, signed by the member that admitted it. A
+//! peer verifies the voucher with that member's key. In `node.pem` the node's certificate is
+//! followed by its voucher, and then by the admitting member's own vouchers.
 
 use std::path::Path;
 

@@ -15,9 +15,9 @@ pub fn reason(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(FILE_NAME)).ok()
 }
 
-/// Deletes the certificate authority's private key, and marks the node as removed. The key is
-/// deleted first, because the deletion succeeds even on a full disk, where writing the mark may
-/// fail. The call is safe to retry.
+/// Deletes the private keys of the certificate authority and of any pending replacement, then marks
+/// the node as removed. The deletion comes first because it succeeds even on a full disk, where
+/// writing the mark may fail. The call is safe to retry.
 pub fn mark_as_removed(dir: &Path, reason: &str) -> io::Result<()> {
     for file in [
         AUTHORITY_KEY_FILE,

@@ -27,8 +27,8 @@ const _: () = assert!(
 
 const SERVER_FILE: &str = "server.pem";
 
-/// The upper limit for a certificate's issue time, in Unix seconds. The year in a certificate has
-/// only four digits.
+/// The upper limit for a certificate's issue time, in Unix seconds. It keeps the dates before the
+/// year 10000, because a certificate stores the year in four digits.
 const ISSUE_TIME_S_MAX: u64 = 200_000_000_000;
 
 /// The authority's certificate as PEM text.

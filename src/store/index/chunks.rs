@@ -47,9 +47,9 @@ struct ChunkWriter {
     appender: Appender,
     /// The buckets whose large objects are stored in chunk files, each with its garbage.
     garbage_by_bucket: BTreeMap<BucketId, BucketGarbage>,
-    /// The bytes in chunk files that the last batch of changes made obsolete. The amount that the
-    /// caller then passes to [`Index::add_garbage`] includes these bytes. They are not garbage in
-    /// the tree, so `add_garbage` subtracts them.
+    /// The bytes in chunk files that the last batch of changes made obsolete. After the batch, the
+    /// caller reports all obsolete bytes to [`Index::add_garbage`]. That method subtracts this
+    /// amount, to count only the garbage in the tree.
     replaced_chunk_bytes: u64,
     /// Files whose live objects garbage collection has copied elsewhere. The files cannot be
     /// deleted yet, because the new pointers may be only in the memtable. Sealing the memtable

@@ -42,7 +42,8 @@ struct CompactorState {
     is_short_of_space: bool,
     should_stop: bool,
     failure: Option<IndexError>,
-    /// The error of a merge that could not read its input. No merge runs while this is set.
+    /// Why merges are suspended: the error of a merge that could not read its input, or the cause
+    /// passed to `Compactor::suspend_merges`.
     suspension_cause: Option<IndexError>,
 }
 
@@ -263,7 +264,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Waits for work. Returns false when the index closes.
+    /// Waits for work. Returns false if the thread should stop.
     fn wait_for_work(&mut self) -> bool {
         let mut state = self.shared.state.lock();
         if !state.is_wake_requested {
@@ -376,8 +377,8 @@ impl Worker {
                     index_bytes = total_file_bytes(&self.levels.tables()),
                     "the index reclaimed disk space"
                 );
-                // The index has shrunk, and may now be small enough for a pass to rewrite all its
-                // tables in a single merge. So run another pass.
+                // A small index can be rewritten in a single merge. This pass may have shrunk the
+                // index enough for that, so run another pass.
                 if total_file_bytes(&self.levels.tables())
                     < pass.index_bytes_at_start().min(MERGE_BYTES_MAX)
                 {

@@ -73,9 +73,9 @@ pub fn open(dir: &Path, checkpoint_group: Option<u64>) -> Result<OpenIndex, Inde
     let gaps = Gaps::open(dir)?;
     let mut repairer = Repairer::new(dir, &gaps);
 
-    // An unverified gap can mean that a salvage was interrupted, so that the manifest still lists
-    // damaged tables. That is because a salvage records its lost key ranges as unverified gaps
-    // before it installs the new manifest.
+    // A salvage first records its lost key ranges as unverified gaps, and then installs the new
+    // manifest (the list of tables). So an unverified gap can mean that a salvage was interrupted,
+    // and that the manifest still lists damaged tables.
     let must_check_all_tables = is_check_requested(dir) || !gaps.unverified_partitions().is_empty();
     let manifest = repairer.read_or_rebuild_manifest(checkpoint_group)?;
     if must_check_all_tables {
@@ -273,9 +273,10 @@ impl<'a> Repairer<'a> {
     }
 }
 
-/// Reads the manifest. Fails with `Corrupt` if it is damaged or outdated. It is outdated if an
-/// unlisted table is newer than all listed tables, and holds only writes from before the journal's
-/// checkpoint. The journal does not replay those writes, so they would be lost.
+/// Reads the manifest. Fails with `Corrupt` if it is damaged or outdated. The manifest is outdated
+/// if it omits a table that is newer than all listed tables, and that holds only writes from before
+/// the journal's checkpoint. The journal does not replay those writes, so using the manifest would
+/// lose them.
 fn read_up_to_date_manifest(
     keyspace_dir: &Path,
     checkpoint_group: Option<u64>,

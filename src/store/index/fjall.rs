@@ -238,8 +238,8 @@ impl FjallIndex {
         };
         let _merge_lock = self.compactor.suspend_merges(cause);
 
-        // Skip damaged tables that are no longer in the manifest. A merge can read, and so replace,
-        // a damaged table whose data blocks are intact.
+        // Skip damaged tables that are no longer in the manifest. If a damaged table's data blocks
+        // are intact, an ordinary merge may have replaced it already.
         let tree = self.views.current().tree.clone();
         let manifest = Manifest::of(&tree);
         let damaged_ids = manifest
@@ -322,8 +322,9 @@ impl FjallIndex {
         self.is_memtable_full(memtable_bytes)
     }
 
-    /// Whether a memtable of this size should be sealed. The size limit is doubled while a merge
-    /// finishes. The merge then holds the tree's lock, so sealing would block the writer.
+    /// Whether a memtable of this size should be sealed. A merge holds the tree's lock while it
+    /// finishes, and sealing would block on that lock. So the size limit is doubled during that
+    /// time.
     fn is_memtable_full(&self, memtable_bytes: u64) -> bool {
         let limit_bytes = cache_size::scaled_for_tests(INDEX_MEMTABLE_BYTES);
         if self
@@ -610,8 +611,9 @@ impl Index for FjallIndex {
         total_file_bytes(self.views.current().tables())
     }
 
-    /// Asks the engine for its current files. The copy in `self.views` can lag, and may name a
-    /// manifest that the engine has just deleted. This call may wait for the tree's lock.
+    /// Asks the engine for its current files. The published view is not used for this, because it
+    /// can lag and name a manifest that the engine has just deleted. This call may wait for the
+    /// tree's lock.
     fn files(&self) -> Vec<PathBuf> {
         let _reopen_lock = self.database.lock();
         let version = self.views.current().tree.current_version();

@@ -1,7 +1,8 @@
 //! The compaction filter of the storage index, an LSM tree. It sees every entry of every merge
-//! (compaction), and has three tasks. It aborts a merge before the disk is full. It drops replaced
-//! values when a single table is rewritten. And it syncs the new tables before the engine
-//! (lsm-tree) locks the tree, so that the lock is held more briefly.
+//! (compaction), and has three tasks. It aborts a merge before the disk is full. When a single
+//! table is rewritten to free space, it drops the values that newer tables replace. And it syncs
+//! the new tables before the engine (lsm-tree) locks the tree, so that the lock is held more
+//! briefly.
 
 use std::fs::File;
 use std::io;

@@ -1,8 +1,8 @@
 //! The operations that change the tables of the storage index: flushing memtables, merging
 //! (compacting) tables, and rewriting one table. The index is a leveled LSM tree, built on the
-//! library lsm-tree (the *engine*). Only the compactor's thread calls these operations, so the
-//! levels do not change between choosing a compaction and running it. Every step leaves a valid
-//! tree on disk.
+//! library lsm-tree (the *engine*). Only the compactor's thread runs compactions, so the levels do
+//! not change between choosing a compaction and running it. During a long merge, a helper thread
+//! may add flushed tables to level 0. Every step leaves a valid tree on disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,7 +34,7 @@ const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
 /// The maximum input size of a merge that Ringfort plans. It does not limit the merges that the
 /// engine plans.
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
-/// The longest time that a flush waits for a merge.
+/// During a long merge, a helper thread flushes the sealed memtables at this interval.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The sequence number below which the engine may drop replaced versions of a key. The maximum lets
 /// it drop them all. That is safe: a read needs only the newest version, and a scan holds its own
@@ -194,9 +194,9 @@ impl Levels {
 
         let next_used_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
         let merged_bytes = live_bytes + total_file_bytes(&self.level_tables(next_used_level));
-        // The `else` branch avoids a large merge by using the empty level above `next_used_level`.
-        // That is not an option for levels 1 and 2. Level 1 has no empty level above it. Above
-        // level 2 is level 1, which may be the last empty level, and `rewrite_table` needs one.
+        // The `else` branch avoids a large merge by writing to the empty level
+        // `next_used_level - 1`. That level must be 2 or deeper. Level 0 is the input, and level 1
+        // may be the last empty level, which `rewrite_table` needs.
         if next_used_level <= 2
             || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
         {
@@ -215,9 +215,10 @@ impl Levels {
     ///
     /// The engine has no call for this, and its strategy trait cannot be implemented outside its
     /// crate. So this function makes the leveled strategy choose the table. It empties the level
-    /// above the table, and places a *marker table* there. The marker holds a single entry for one
-    /// of the table's keys, so it overlaps no other table on that table's level. The strategy then
-    /// merges the two, and the [`CompactionGuard`] drops the replaced values during that merge.
+    /// above the table, and places a *marker table* there, with a single entry for one of the
+    /// table's keys. In the level below the marker, only the table to rewrite overlaps it. The
+    /// strategy therefore merges just these two, and the [`CompactionGuard`] drops the replaced
+    /// values during that merge.
     pub(super) fn rewrite_table(&self, id: TableId, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.merge_leftover_marker()? == CompactionOutcome::NoDiskSpace {
             return Ok(CompactionOutcome::NoDiskSpace);

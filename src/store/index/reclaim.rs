@@ -34,9 +34,9 @@ struct Garbage {
     tombstone_bytes: u64,
 }
 
-/// Whether there is enough new garbage to start a pass. The whole index needs only half the
-/// fraction of garbage at which a table is rewritten (see [`GARBAGE_DIVISOR`]). Garbage is spread
-/// unevenly, so some tables may have reached the full fraction by then.
+/// Whether there is enough new garbage to start a pass. A table is rewritten at 10% garbage (see
+/// [`GARBAGE_DIVISOR`]), but a pass starts at 5% of the whole index. Garbage is spread unevenly, so
+/// some tables may have reached 10% by then.
 pub(super) fn is_worth_measuring(garbage_bytes: u64, index_bytes: u64) -> bool {
     garbage_bytes >= GARBAGE_BYTES_MIN.max(index_bytes / GARBAGE_DIVISOR / 2)
 }

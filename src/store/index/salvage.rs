@@ -294,11 +294,13 @@ impl DamageContext<'_> {
         is_in_order && !self.table.is_some_and(lacks_first_key)
     }
 
-    /// Handles a hole (an unreadable part of the table) that spans `keys`. The entries lost in the
-    /// hole may have replaced values in older tables. For each key that was probably replaced,
-    /// writes an empty value, so that the outdated value does not reappear. If the damaged table
-    /// does not open, those keys are unknown, and the range is marked `may_be_outdated` if older
-    /// tables have entries in it. Returns the lost range, or `None` if the range is empty.
+    /// Handles a hole (an unreadable part of the table) that spans `keys`. Returns the lost range,
+    /// or `None` if the range is empty.
+    ///
+    /// The lost entries may have replaced values in older tables. To hide those outdated values,
+    /// this method writes an empty value for each key that was probably in the hole. Finding such
+    /// keys needs the damaged table's Bloom filter. If the table does not open, nothing is written.
+    /// The range is then marked `may_be_outdated` if older tables have entries in it.
     fn handle_hole(
         &self,
         keys: Range<Vec<u8>>,

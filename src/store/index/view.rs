@@ -3,8 +3,8 @@
 //!
 //! At the end of a merge (compaction), the library lsm-tree holds the tree's lock while it syncs
 //! the last table and the manifest. Its own reads and inserts all take that lock, so on a slow disk
-//! they would stall every request. Instead, each thread that changes the tree publishes a [`View`]
-//! afterwards. Readers and inserts use that view, and never take the lock.
+//! they would stall every request. To avoid that, a thread publishes a [`View`] after each flush,
+//! merge or memtable rotation. Readers and inserts use that view, and never take the lock.
 
 use std::sync::Arc;
 

@@ -3,14 +3,15 @@
 //! in bytes. All numbers are little-endian.
 //!
 //! ```text
-//! segment  = header 64 B, then groups without gaps, then zeros to its preallocated size
-//! header   = "RFSEGM01" 8 · tag 8 · segment number 8 · size 8 · zero 28
-//!          · crc32c of the 60 bytes before 4
-//! group    = header 64 B, body, zeros to a multiple of 8
-//! header   = "RFG1" 4 · body_len 4 · group number 8 · record count 4 · flags 4 · chain hash 16
-//!          · tag 8 · body_crc 4 · zero 8 · crc32c of the 60 bytes before 4
-//! body     = records, each: len 4 · bytes
+//! segment        = segment header 64 · groups, back to back · zeros up to the preallocated size
+//! segment header = "RFSEGM01" 8 · tag 8 · segment number 8 · size 8 · zeros 28 · header crc 4
+//! group          = group header 64 · body · zeros up to a multiple of 8
+//! group header   = "RFG1" 4 · body_len 4 · group number 8 · record count 4 · flags 4
+//!                · chain hash 16 · tag 8 · body_crc 4 · zeros 8 · header crc 4
+//! body           = records, each: len 4 · bytes
 //! ```
+//! The header crc is the CRC32C of the header's first 60 bytes.
+//!
 //! A group's *chain hash* is the first 16 bytes of the SHA-256 of the previous group's header. That
 //! header contains the previous group's chain hash and body checksum, so by induction the hash
 //! covers all earlier groups.

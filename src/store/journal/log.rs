@@ -32,12 +32,12 @@ pub(super) enum FillMethod {
     /// (runs of pages), and every sync of a small group then writes a whole folio. In a
     /// measurement, large folios quadrupled the bytes written.
     Pages,
-    /// Zeros are written in larger pieces, for a busy journal whose groups are as large as a folio.
-    /// This halves the CPU time to create a segment. Recycling old segment files would not be
-    /// faster.
+    /// Zeros are written in folio-sized pieces, which halves the CPU time to create a segment. This
+    /// suits a busy journal, whose groups fill whole folios anyway. Reusing old segment files would
+    /// not be faster than this.
     Folios,
-    /// The blocks are only reserved, and no zeros are written. This suits large groups, for which
-    /// zeros would double the bytes written for little gain.
+    /// The blocks are only reserved, and no zeros are written. This suits large groups: writing
+    /// zeros first would double the bytes written, and would barely speed up their syncs.
     Reserve,
 }
 

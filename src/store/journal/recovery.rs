@@ -122,9 +122,9 @@ pub fn open<D: Disk>(
         Ok(()) => scan.remove_segments_before(superblock.checkpoint.segment_number)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
-            // There is no space to rewrite the segment, so only sync it. The sync persists any data
-            // that a killed process left in the page cache. Pages whose earlier sync failed are not
-            // written again by a sync, so they stay at risk until the rewrite.
+            // There is no space to rewrite the segment, so only sync it. That persists any data
+            // that a killed process left in the page cache. But the kernel does not retry pages
+            // whose earlier sync failed, so those pages stay at risk until the rewrite.
             log.current_segment
                 .file
                 .sync_data()
@@ -207,8 +207,9 @@ fn remove_unfinished_files<D: Disk>(disk: &D) -> Result<Vec<String>, JournalErro
     Ok(file_names)
 }
 
-/// Creates the first segment, then the superblock. Nothing is acked until the superblock has its
-/// final name.
+/// Creates the first segment, then the superblock. No record is acked before the superblock exists,
+/// so an interrupted attempt leaves at most an empty segment 1. This function removes that segment,
+/// and fails with `Corrupt` if it finds any other file.
 fn create<D: Disk>(
     disk: Arc<D>,
     sizes: SegmentSizes,

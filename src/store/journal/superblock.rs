@@ -5,7 +5,7 @@
 //! and the journal can be opened from either slot alone.
 //!
 //! ```text
-//! slot = "RFSUPR01" · `Superblock` as postcard · zeros · crc32c of the 4092 bytes before
+//! slot = "RFSUPR01" · `Superblock` as postcard · zeros · CRC32C of the first 4092 bytes
 //! ```
 
 use serde::{Deserialize, Serialize};

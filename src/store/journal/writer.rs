@@ -1,6 +1,6 @@
-//! The journal's interface for writers: a bounded queue of records, each with an ack channel that
-//! reports whether the record became durable. The module `threads` writes the records to disk in
-//! groups: batches that share one sync.
+//! The interface for submitting records to the journal: a bounded queue. Each record has an ack
+//! channel that reports whether it became durable. The writer thread (module `threads`) writes the
+//! queued records to disk in *groups*: batches that share one sync.
 
 pub(super) mod threads;
 
@@ -297,9 +297,9 @@ impl<D: Disk> Journal<D> {
         self.shared.writer_wakeup.notify_one();
     }
 
-    /// Makes room for a record of `len` bytes and reports whether that succeeded. Concurrent
-    /// requests are handled together: room is made for the largest record only, and all of them get
-    /// that result. If the journal closes, the receiver gets an error.
+    /// Asks the writer to secure disk space for a record of `len` bytes, and reports whether that
+    /// succeeded. Concurrent requests are handled together: space is secured for the largest record
+    /// only, and every request gets that result. If the journal closes, the receiver gets an error.
     #[must_use]
     pub fn reserve(&self, len: usize) -> oneshot::Receiver<bool> {
         let (sender, receiver) = oneshot::channel();

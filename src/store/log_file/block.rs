@@ -3,8 +3,8 @@
 //! entry has 64 bytes, including its own checksum. The index can always be rebuilt from the lines.
 //!
 //! ```text
-//! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ timestamp_min u64 │ timestamp_max u64
-//! │ search_bits u128 │ 0 ×4 │ crc32c u32
+//! offset u32 │ bytes u32 │ line_count u32 │ level_mask u8 │ 11 zero bytes │ timestamp_min u64
+//! │ timestamp_max u64 │ search_bits u128 │ 4 zero bytes │ crc32c u32
 //! ```
 
 use crate::log_file::LineProperties;
@@ -27,7 +27,7 @@ pub struct Block {
     pub timestamp_min: u64,
     pub timestamp_max: u64,
     /// The bitwise OR of all lines' [`LineProperties::search_bits`], a caller-defined mask such as
-    /// a Bloom filter. A search skips the block if it lacks any of the requested bits.
+    /// a Bloom filter. A search reads the block only if all the requested bits are set here.
     pub search_bits: u128,
 }
 

@@ -1,5 +1,5 @@
-//! Reads a log in pages, forward or backward. It shares no state with the writer, so it works in
-//! another process and on the log of a stopped node. A line's position is its byte offset in the
+//! Reads a log in pages, forward or backward. A reader shares no state with the writer, so it works
+//! in another process and on the log of a stopped node. A line's position is its byte offset in the
 //! whole log. The log consists of segment files, and a segment's start is the position of its first
 //! line. Each segment has an index that summarizes its blocks (runs of lines).
 
@@ -39,7 +39,8 @@ pub struct PageQuery {
     pub until: u64,
     /// The least severe level that matches. Level 0 is the most severe.
     pub level_max: u8,
-    /// A line matches only if it has all of these [`LineProperties::search_bits`].
+    /// A mask for the search terms, such as their Bloom filter bits. A line matches only if all of
+    /// these bits are set in its own mask, [`LineProperties::search_bits`].
     pub search_bits: u128,
     pub lines_max: usize,
     /// The limit on the total size of the lines. The line that crosses the limit is still included.
@@ -188,10 +189,11 @@ impl Reader {
         Ok(page)
     }
 
-    /// Returns the lines with the highest timestamps, wherever they are in the log. They need not
-    /// be the log's last lines, because the clock may have been set back. This matters to a caller
-    /// that pages backward by time: its next query covers only timestamps below
-    /// [`Page::reached_timestamp`], so it would never see a higher timestamp that this page missed.
+    /// Returns the lines with the highest timestamps, wherever they are in the log. After the clock
+    /// was set back, these may not be the log's last lines.
+    ///
+    /// Use this to page backward by time. The next page covers only timestamps below
+    /// [`Page::reached_timestamp`], so this page must not miss any newer line.
     pub fn read_newest(&self, query: &PageQuery, filter: &dyn LineFilter) -> io::Result<Page> {
         let mut page = self.read_page(ReadFrom::Before(u64::MAX), query, filter)?;
         let mut end_position = page.next_position;

@@ -17,8 +17,8 @@ use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::watch::feed::{Cursor, Feed};
 
-/// The maximum number of this node's feeds that watchers may poll. A feed that only local consumers
-/// read with `drain` does not count.
+/// The maximum number of feeds that watchers may poll on this node. A feed does not count if it is
+/// read only locally, with `drain`.
 const FEEDS_MAX: usize = 256;
 /// The node id under which [`Feeds::drain`] polls. No node has this id.
 const LOCAL_POLLER: NodeId = NodeId(u64::MAX);

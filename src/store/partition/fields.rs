@@ -39,11 +39,11 @@ use crate::index::{END_OF_KEYS, Index, IndexError};
 const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
-/// The number of list elements from which a value is charged for its index rows.
+/// Values with at least this many list elements are charged for their index rows.
 ///
 /// Until a write is indexed, it stays in the overlay, an in-memory map with a size limit. A value
-/// is normally charged against that limit with its own size. A value with this many elements or
-/// more is charged with its size or the cost of its rows, whichever is higher.
+/// normally counts against that limit with its own size. A value with this many elements counts
+/// with the cost of its rows instead, if that cost is higher.
 const CHARGED_ELEMENTS_MIN: usize = 64;
 /// The base cost of one row against the overlay's limit. At this cost, a full overlay corresponds
 /// to about two million rows, which take seconds to write.
@@ -94,8 +94,8 @@ impl FieldIndexes {
     }
 
     /// A record's cost against the overlay's size limit. An index on a list has one row per
-    /// element, so a small value can cause much work. To avoid parsing the value, its element count
-    /// is estimated by counting commas.
+    /// element, so a small value can cause much work. The cost therefore grows with the number of
+    /// elements. To avoid parsing the value, its element count is estimated by counting commas.
     pub(super) fn overlay_cost_bytes(&self, key: &IndexKey, record: &[u8]) -> usize {
         if record.len() < CHARGED_ELEMENTS_MIN * 2
             || !self.indexed_buckets.read().contains(&key.bucket())

@@ -40,10 +40,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
 const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// The longest interval between checkpoints while removed objects occupy at least
-/// [`WORTHWHILE_CHECKPOINT_BYTES`]. Only a checkpoint releases their disk space. A slow, steady
-/// stream of writes never lets the thread become idle, and may take days to reach
-/// `CHECKPOINT_BYTES`. Without this limit, the space would stay in use for that long.
+/// Forces a checkpoint after this long, if deleted values occupy at least
+/// [`WORTHWHILE_CHECKPOINT_BYTES`]. Only a checkpoint frees their disk space. The other triggers
+/// can take days under a slow, steady stream of writes: the thread never becomes idle, and is slow
+/// to reach `CHECKPOINT_BYTES`.
 const REMOVAL_FLUSH_DELAY_MAX: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
@@ -76,7 +76,8 @@ struct Queue {
     /// The overlay's size limit also bounds this queue, because every queued write is in the
     /// overlay too.
     batches: VecDeque<Batch>,
-    /// The highest record sequence number that a reader has waited for.
+    /// The highest record sequence number that a reader has waited for. Batches are applied without
+    /// delay until it is reached.
     awaited_sequence: Sequence,
     applied_sequence: Sequence,
     /// When the thread began its current step.
@@ -92,7 +93,8 @@ struct Queue {
     has_thread_ended: bool,
 }
 
-/// The progress of the index, shared by its thread, writers and waiting readers.
+/// The index thread's work queue, progress and checkpoint requests. The thread shares them with
+/// writers and waiting readers.
 #[derive(Default)]
 pub struct IndexThreadProgress {
     queue: Mutex<Queue>,

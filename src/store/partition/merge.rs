@@ -134,7 +134,8 @@ impl<D: Disk, I: Index> Store<D, I> {
 
 /// Whether `object` is an immutable entry of the change log (the changes that await delivery to
 /// external systems). An entry is immutable if it was stored together with the write that it
-/// describes. Its dot (write id) then equals the entry number in its key.
+/// describes. Such an entry is recognized by its dot (write id), which equals the entry number in
+/// its key.
 fn is_immutable_log_entry(key: &IndexKey, object: &Object) -> bool {
     if !entry::is_log_bucket(key.bucket()) {
         return false;

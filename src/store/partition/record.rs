@@ -73,9 +73,9 @@ pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
 /// The two records that begin an incarnation (a new writer id of this node): the incarnation record
 /// and a barrier.
 ///
-/// The barrier serves as a marker. Releases before 0.5.0 omit it, and do not update the partitions'
-/// saved Merkle trees. So if the journal replay finds no barrier, it treats the saved trees as
-/// outdated.
+/// The barrier serves as a marker. Releases before 0.5.0 omit it, and they also do not update the
+/// partitions' saved Merkle trees. So an incarnation record without a barrier tells the journal
+/// replay that the saved trees are outdated.
 pub fn encode_incarnation_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
     [encode_incarnation(incarnation), encode_barrier()]
 }

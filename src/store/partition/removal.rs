@@ -20,8 +20,8 @@ const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 impl<D: Disk, I: Index> Store<D, I> {
     /// The highest bucket number (the bucket id without its flag bits) among the buckets that have
     /// data on this node. Reads only in-memory state: the pending writes and each partition's
-    /// summary (its per-bucket totals). While a summary is being rebuilt, that partition's stored
-    /// data is not considered.
+    /// summary (its per-bucket totals). A partition whose summary is being rebuilt contributes only
+    /// its pending writes.
     #[expect(
         clippy::disallowed_methods,
         reason = "a maximum does not depend on the order"

@@ -122,8 +122,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
                 .add_lost_ranges(&[LostRange::everything(true)])?);
         };
 
-        // Discard the summaries if they would have to be updated while the index has lost tables.
-        // The update needs the old versions that these groups replace, and those versions may have
+        // If the index has lost tables, and the summaries lack these groups, discard the summaries.
+        // Updating them needs the old versions that the groups replace, and those versions may have
         // been in the lost tables.
         if !self.shared.gaps.unverified_partitions().is_empty()
             && first_group >= self.shared.summaries.next_group()
@@ -216,8 +216,9 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
 }
 
 /// Whether the index may lack groups before the checkpoint. `next_group` is the first group that
-/// the index has not applied. The index may be one group behind without lacking data: the journal
-/// moves its checkpoint past a final empty group, which the index never receives.
+/// the index has not applied. The index may be one group behind without lacking data: an idle
+/// journal appends an empty group, and moves its checkpoint past that group without sending it to
+/// the index.
 pub(crate) fn is_behind_checkpoint(next_group: u64, checkpoint_group: u64) -> bool {
     next_group + 1 < checkpoint_group
 }

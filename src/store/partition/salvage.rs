@@ -34,8 +34,8 @@ pub struct Refill {
     /// higher, the copies are rejected: they may hold a deleted value whose tombstone is gone.
     pub purge_floor: u64,
     /// Whether those replicas together hold every acknowledged write. If so, `object` replaces a
-    /// possibly outdated local value, and is not merged with it. The local value may have been
-    /// deleted by a write that this node has lost.
+    /// possibly outdated local value. A merge would be wrong, because a write that this node has
+    /// lost may have deleted the local value.
     pub has_all_acked_writes: bool,
 }
 
@@ -126,9 +126,9 @@ impl<I: Index> Shared<I> {
         }
     }
 
-    /// Rewrites objects that are damaged on disk. Each object is read from the index again, because
-    /// the page cache may hold an intact copy. If it does not, the journal's copy is used. A key
-    /// without an intact copy becomes a gap.
+    /// Rewrites objects that are damaged on disk. First tries an ordinary index read, because the
+    /// page cache may still hold an intact copy. If that copy is damaged too, uses the journal's
+    /// copy. A key without an intact copy becomes a gap.
     pub(super) fn repair_objects<D: Disk>(
         &self,
         disk: &Arc<D>,
@@ -253,9 +253,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         .map(Some)
     }
 
-    /// Closes the given gaps. Each gap is paired with a list of exempt buckets: the parts of the
-    /// gap in those buckets stay open. All refills must already be durable, and the node must have
-    /// [switched](Self::renew_actor) to a new actor (writer id).
+    /// Closes the given gaps, except for their parts in certain buckets. Each gap is paired with
+    /// the buckets in which it stays open. All refills must already be durable, and the node must
+    /// have [switched](Self::renew_actor) to a new actor (writer id).
     pub fn close_gaps(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
         let gaps_before = self.shared.gaps.all();
         self.shared.gaps.close(gaps_to_close)?;

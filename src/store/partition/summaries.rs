@@ -489,9 +489,9 @@ pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
 }
 
 impl SummaryWriter {
-    /// Whether `group` is the next group for the summaries to apply. `group` may also be one higher
-    /// than expected, because the journal moves its checkpoint past a final empty group, which is
-    /// therefore never replayed.
+    /// Whether `group` is the next group for the summaries to apply. One skipped group is
+    /// tolerated. An idle journal appends an empty group and moves its checkpoint past it, so that
+    /// group is never replayed.
     fn is_next_group(&self, group: u64) -> bool {
         (self.next_group..=self.next_group + 1).contains(&group)
     }

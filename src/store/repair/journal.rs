@@ -85,9 +85,9 @@ impl JournalRepair {
         .map(Some)
     }
 
-    /// Rewrites an intact journal without the groups that the index has applied. This prevents a
-    /// later repair from bringing back the records of those groups. Returns the path to which the
-    /// old journal was moved.
+    /// Rewrites an intact journal without the groups that the index has applied. A later repair
+    /// then cannot restore objects from those groups. Returns the path to which the old journal was
+    /// moved.
     pub fn drop_applied_groups(
         journal_dir: &Path,
         index_dir: &Path,
@@ -110,8 +110,9 @@ impl JournalRepair {
     ) -> Result<Self, OpenError> {
         let salvage = salvage::read(disk)?;
         let first_group = match (index_next_group, checkpoint_group) {
-            // The journal moves its checkpoint (where a replay starts) past a final empty group. An
-            // index that is one group behind the checkpoint therefore lacks nothing.
+            // An idle journal appends an empty group, and moves its checkpoint (where a replay
+            // starts) past that group. An index that is one group behind the checkpoint therefore
+            // lacks nothing.
             (Some(index_next_group), Some(checkpoint_group))
                 if index_next_group + 1 == checkpoint_group =>
             {
@@ -364,7 +365,7 @@ fn append_all(log: &mut Log<FsDisk>, mut records: &[Vec<u8>]) -> Result<(), Jour
 }
 
 /// Copies the unrelated state files that share the journal's directory, such as `marks` (the node's
-/// partition ownership state).
+/// replication progress).
 fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;

@@ -637,8 +637,8 @@ fn neither_the_cache_nor_a_snapshot_hides_a_lost_key() {
         flip_bit_at(&table, 100);
         store.salvage_tables(&[table_id(&table)].into()).unwrap();
 
-        // The cache must not hide the loss. Recovery from other replicas skips every key that
-        // appears intact.
+        // The cache must not hide the loss. A key that appears intact would never be restored from
+        // the other replicas.
         let lost_key = data_dir
             .versions
             .keys()

@@ -3,9 +3,9 @@
 //! the launcher (a takeover).
 //!
 //! A release is *settled* once it can no longer be rolled back. The worker process, which serves
-//! requests, records the settled release in `slots/settled`. A launcher from an older release then
-//! records the takeover in `slots/launcher.json`, and executes the settled release's program. That
-//! program is in the release's slot, the directory `slots/RELEASE/`.
+//! requests, records the settled release in `slots/settled`. If the launcher belongs to an older
+//! release, it then records the takeover in `slots/launcher.json`, and executes the settled
+//! release's program. That program is in the release's slot, the directory `slots/RELEASE/`.
 //!
 //! The installed program reads both files, and it may be very old. Fields may therefore be added to
 //! their formats, but never changed or removed.

@@ -301,8 +301,8 @@ enum PartError {
 #[derive(Default)]
 struct PartStats {
     tag_count: usize,
-    /// The maximum, over the tags read so far, of the total size of a tag's attributes. Font names
-    /// and number formats are attributes, so none of them is longer than this.
+    /// The size of the longest attribute list of any tag so far. It is an upper bound for a font
+    /// name or a number format, because both are attributes.
     max_attribute_bytes: usize,
     /// The number of sheets, shared strings or styles, depending on the part's role.
     item_count: usize,
@@ -439,8 +439,8 @@ impl PartStats {
 }
 
 /// Records the file name of a link's target, if the link's type ends with `type_suffix`. The suffix
-/// `sheet` deliberately matches both worksheets and chart sheets, because calamine opens a sheet by
-/// name regardless of its type.
+/// `sheet` deliberately matches chart sheets as well as worksheets. Both must be checked, because
+/// calamine opens a sheet by name regardless of its type.
 fn record_link(
     tag: &BytesStart<'_>,
     type_suffix: &str,

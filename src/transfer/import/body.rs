@@ -76,8 +76,8 @@ pub struct TableBody<R> {
     current_fields: Fields,
     /// The number of footer rows, if the user specified it. All other rows are then data.
     footer_row_count: Option<usize>,
-    /// The numbers of the lines that may be extra header rows, because they have words in numeric
-    /// columns.
+    /// The line numbers of rows that have words in numeric columns, and so may be extra header
+    /// rows.
     suspected_header_lines: Vec<u64>,
     /// The lowest number of non-empty fields in any data row so far.
     min_value_count: usize,
@@ -354,19 +354,22 @@ impl<R: BufRead> TableBody<R> {
             || (self.first_column_pattern.is_established() && self.read_ahead(0)?.is_none()))
     }
 
-    /// Like [`Self::begins_footer`], for a single-column table, in which every row has one value.
-    /// Here, a footer is a run of sentences (values with spaces) at the end of the file. Its first
-    /// row must also stand out in one of three ways. It follows the table's first empty line, it is
-    /// unusual below single-word values, or it is a row count such as `(20 rows affected)`.
+    /// Like [`Self::begins_footer`], for a single-column table, where the number of values cannot
+    /// tell rows apart. Here, a footer is a run of sentences (values with spaces) at the end of the
+    /// file. Its first row must also meet one of these conditions:
+    ///
+    /// - It follows the table's first empty line.
+    /// - It looks unusual, because all earlier values are single words.
+    /// - It is a row count, such as `(20 rows affected)`.
     fn begins_single_column_footer(&mut self, row: RowInfo) -> io::Result<bool> {
         let is_sentence = |fields: &Fields| non_empty_values(fields).any(|text| text.contains(' '));
         let pattern = &self.first_column_pattern;
         let word_count = non_empty_values(&self.current_fields)
             .flat_map(str::split_whitespace)
             .count();
-        // Below single words, a value of three or more words is unusual. A two-word value is
-        // unusual only if all earlier values had digits. In a column of names, it is often just
-        // another name, such as `New York`.
+        // If all earlier values are single words, a value of three or more words is unusual. Two
+        // words are unusual only if all earlier values had digits. In a column of names, two words
+        // are often just another name, such as `New York`.
         let is_unusual = pattern.is_established()
             && !pattern.some_have_spaces
             && (word_count > 2 || !pattern.some_lack_digits);
@@ -388,9 +391,9 @@ impl<R: BufRead> TableBody<R> {
         Ok(false)
     }
 
-    /// Whether the current row begins a footer. The row must be a sentence or follow an empty line.
-    /// In addition, this row and all later rows must have fewer values than the sparsest data row
-    /// so far.
+    /// Whether the current row begins a footer. The row must be a sentence (a single value that
+    /// contains a space), or follow an empty line. In addition, this row and all later rows must
+    /// have fewer values than every data row so far.
     fn begins_footer(&mut self, row: RowInfo, column_count: usize) -> io::Result<bool> {
         let value_count = non_empty_values(&self.current_fields).count();
         let min_value_count = self.min_value_count;

@@ -15,8 +15,8 @@ const KEY_SEPARATOR: &str = "/";
 const RENAMES_LISTED_MAX: usize = 5;
 
 /// Appends the column number to each repeated name, and returns a note for the import report.
-/// Changes nothing if `columns` looks like a data row: the same number appears twice, or at least
-/// half of the names are empty. The import then refuses the file if any name is repeated.
+/// Changes nothing if `columns` looks like a data row: two of the names are the same number, or at
+/// least half are empty. A repeated name then remains, and makes the import refuse the file.
 pub fn make_names_unique(columns: &mut [String]) -> Option<String> {
     let named_count = columns.iter().filter(|name| !name.is_empty()).count();
     let mut used_names: BTreeSet<String> = columns.iter().cloned().collect();

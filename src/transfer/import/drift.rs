@@ -26,8 +26,8 @@ const SAMPLE_ROWS_MAX: usize = 40;
 const CHANGED_ROWS_MIN: usize = 3;
 /// Larger values are not sampled, because they are unlikely to be table rows.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-/// The maximum number of stored rows that [`find_lost_column`] scans. That function misses the loss
-/// of a column that exists only in later rows. `Sample::compare` may still detect it.
+/// The maximum number of stored rows that [`find_lost_column`] scans. If a column exists only in
+/// the rows beyond this limit, only `Sample::compare` can detect its loss.
 const SCANNED_ROWS_MAX: usize = 2000;
 const CHANGES_LISTED_MAX: usize = 5;
 const DISPLAY_NAME_BYTES_MAX: usize = 40;
@@ -96,10 +96,11 @@ impl Sample {
     }
 }
 
-/// Scans the stored rows for a column that the import would remove, because `file_columns` lacks
-/// it. `is_replaced` tells whether the import overwrites a key; only those rows can lose a column.
-/// Unlike [`Sample::compare`], this also works for a file with few rows, or with mostly new keys.
-/// If the file's first column is the key, the scan also detects a change of the key column.
+/// Scans the stored rows for a column that `file_columns` lacks, and that the import would
+/// therefore remove. Only overwritten rows can lose a column; `is_replaced` tells whether a key is
+/// overwritten. With `is_keyed_by_first_column`, also detects a change of the key column.
+///
+/// Unlike [`Sample::compare`], this works even if the file has few rows, or mostly new keys.
 pub(super) async fn find_lost_column(
     kv: &Keys,
     bucket: &Bucket,

@@ -23,9 +23,9 @@ use subheads::Subheadings;
 const TITLE_LINES_MAX: u32 = 30;
 /// The texts that programs write for a missing value, in lower case.
 const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
-/// Typical names of a column that numbers the rows. If the header starts with such a name,
-/// ascending numbers in the first column belong to that name. They are then not mistaken for row
-/// labels, which form an extra, unnamed first column.
+/// Typical names of a column that numbers the rows. Ascending numbers in the first column can also
+/// be row labels, which form an extra column that the header does not name. They are not taken for
+/// row labels if the header starts with one of these names.
 const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
@@ -117,7 +117,7 @@ impl SampleRow {
         }) && seen_names.len() > 1
     }
 
-    /// Whether any column has a name in this row, and only numbers in the rows below.
+    /// Whether some column that this row names holds only numbers in `rows_below`.
     fn has_numeric_column(&self, rows_below: &[SampleRow]) -> bool {
         let width = self.width();
         (0..width)
@@ -258,9 +258,9 @@ pub fn find(
             .count()
     });
     let margin_width = margin_widths.min().unwrap_or(0);
-    // Empty columns left of the table are normally dropped. But earlier releases stored a single
-    // such column under the name "". For compatibility, keep doing so if the user named the key
-    // column, and the file is CSV with a regular layout.
+    // Empty columns left of the table are normally dropped. Earlier releases stored a single such
+    // column under the name "". For compatibility, still store it if the user named the key column
+    // and the file is CSV with a regular layout.
     let keeps_margin =
         margin_width == 1 && options.key.is_some() && options.sheet.is_none() && is_regular;
     layout.left_margin_width = if keeps_margin { 0 } else { margin_width };
@@ -276,8 +276,8 @@ pub fn find(
 }
 
 /// Counts the non-empty columns to the right of the last named column. In a CSV file, returns 0
-/// unless every row has as many fields as the header, including empty fields. A longer row may just
-/// contain a separator inside an unquoted value.
+/// unless every row has as many fields as the header, including empty fields. The reason is that an
+/// extra field may come from a separator inside an unquoted value.
 fn count_unnamed_columns(sample_rows: &[SampleRow], options: &ParseOptions) -> usize {
     let Some((header, rows)) = sample_rows.split_first() else {
         return 0;

@@ -43,8 +43,8 @@ impl Format {
     pub fn from_extension(path: &Path) -> Option<Self> {
         match compressed::inner_extension(path)?.as_str() {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
-            // Many programs save plain text with these extensions. A real workbook in one of these
-            // formats is recognized later by its content, and refused.
+            // Many programs save plain text with these extensions. If the file really is such a
+            // workbook, the import detects that from its content and refuses it.
             "xls" | "xlsb" | "ods" => Some(Self::Csv),
             "ndjson" | "jsonl" | "json" | "geojson" => Some(Self::Ndjson),
             _ => None,
@@ -146,10 +146,10 @@ struct Header {
     notes: Vec<String>,
     /// The number of empty columns to the left of the table.
     left_margin_width: usize,
-    /// The number of fields in the header row, including empty ones. A row with values in unnamed
-    /// columns is rejected unless it has exactly this many fields, because a stray separator may
-    /// have shifted its values. `None` disables this check for a workbook's sheet, which has no
-    /// separators.
+    /// The number of fields in the header row, including empty ones. A row that has values beyond
+    /// the named columns must have exactly this many fields. Otherwise it is rejected, because a
+    /// stray separator may have shifted its values. `None` disables the check; a workbook's sheet
+    /// has no separators.
     field_count: Option<usize>,
     /// Whether the file has a byte order mark, which suggests that it was written for a
     /// spreadsheet. A formula such as `="007"` is then read as the text `007`.

@@ -218,8 +218,9 @@ impl ImportWriter {
         self.begin_row()?;
         let key = entry.key.clone();
         match self.normalize(entry) {
-            // Use a normal write only if the key has a single value. Writing its siblings one by
-            // one would collapse two equal siblings into one.
+            // Use a normal write only if the key has a single value and is within the limits.
+            // Siblings are written together below, because separate writes would collapse two equal
+            // siblings into one.
             Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
             Ok((entry, _)) => {
                 let total_bytes = entry
@@ -430,9 +431,9 @@ impl ImportWriter {
 
     /// Waits for the oldest pending writes, until at most `bytes_max` bytes are in flight.
     fn drain_pending_to(&mut self, bytes_max: usize) -> Result<(), NodeError> {
-        // A failed write is not retried until `wait_for_first_attempt` is called on it. So call
-        // that method on all of `oldest_writes` before waiting for any of them to be durable. Their
-        // retries then run concurrently.
+        // `wait_for_first_attempt` starts the retry of a write that has failed. Call it on all the
+        // writes before waiting for any of them to be durable, so that their retries run
+        // concurrently.
         let mut oldest_writes = Vec::new();
         while self.pending_bytes > bytes_max
             && let Some((line, write_bytes, write)) = self.pending_writes.pop_front()

@@ -174,9 +174,9 @@ impl SheetPreview {
     }
 }
 
-/// Fails if `sheet_name` may be the wrong sheet to import by default. That is the case if it
-/// resembles a cover page and one of `later_sheets` has a table. It is also the case if a later
-/// sheet has the same columns.
+/// Fails if `sheet_name` may be the wrong sheet to import by default. That is the case if one of
+/// `later_sheets` has a table, and `sheet_name` either resembles a cover page or has the same
+/// columns as that table.
 fn check_sheet_is_unambiguous(
     workbook: &mut Workbook<'_>,
     sheet_name: &str,
@@ -347,9 +347,8 @@ fn write_sheet(
     Ok(widest_row_len > 0)
 }
 
-/// Writes one CSV row. A sheet omits empty cells, so the row is padded with empty fields.
-/// `widest_row_len` is the width to pad to: that of the widest row so far, which is often the
-/// header.
+/// Writes one CSV row. A sheet omits empty cells, so the row is padded to `widest_row_len` fields.
+/// That is the width of the widest row so far, which is often the header.
 fn write_row(
     fields: &[Cow<'_, str>],
     widest_row_len: usize,

@@ -18,8 +18,8 @@ const FIELD_NAME_BYTES_MAX: usize = 256;
 /// The maximum number of arrays that are considered as candidates for holding the rows.
 const CANDIDATE_ARRAYS_MAX: usize = 16;
 
-/// An array with one of these names is never chosen automatically to supply the rows. A failing web
-/// service may return such an array in place of its data.
+/// An array is never chosen automatically to supply the rows if its path contains one of these
+/// names. A failing web service may return such an array in place of its data.
 const IGNORED_ARRAY_NAMES: [&str; 5] = ["error", "errors", "warnings", "messages", "links"];
 
 /// Scans JSON for arrays. It searches inside objects, but not inside other arrays.

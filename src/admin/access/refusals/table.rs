@@ -2,8 +2,8 @@
 //! a request. It stores only valid bucket names, and the names of existing tokens and fleets
 //! (groups of devices).
 //!
-//! A refusal group is one combination of code, token and bucket. A group "keeps failing" while it
-//! is in a long, ongoing streak of refusals.
+//! Refusals with the same code, token and bucket form a group. A group "keeps failing"
+//! (`keeps_failing`) if its refusals have recurred for a long time and have not stopped.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -15,19 +15,20 @@ use ringfort_proto::access::throttle::{Throttle, ThrottleKey, ThrottleRule};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::worker::{Wake, Worker};
 
-/// Failures allowed per account and IP address before throttling begins, to allow for typos.
+/// Failures allowed on one account from one IP address before throttling begins, to allow for
+/// typos.
 const UNTHROTTLED_FAILURES_PER_ACCOUNT: u32 = 5;
-/// The longest wait between attempts on one account from one address. It allows about 300 guesses a
-/// day.
+/// The longest enforced delay between attempts on one account from one address. It limits an
+/// attacker to about 300 guesses a day.
 const SIGN_IN_WAIT_PER_ACCOUNT_MAX: Duration = Duration::from_secs(300);
 /// Failures allowed per IP address before throttling begins. Several people may share an address.
 const UNTHROTTLED_FAILURES_PER_ADDRESS: u32 = 20;
-/// The longest wait between attempts from one address. This wait is short, because other people may
-/// share the address.
+/// The longest enforced delay between attempts from one address. It is short, because other people
+/// may share the address.
 const SIGN_IN_WAIT_PER_ADDRESS_MAX: Duration = Duration::from_secs(60);
-/// The first wait once throttling begins. Each further failure doubles the wait.
+/// The first delay once throttling begins. Each further failure doubles the delay.
 const SIGN_IN_INITIAL_WAIT: Duration = Duration::from_secs(1);
-/// Failures are forgotten after this long without a new failure. This is longer than any wait.
+/// Failures are forgotten after this long without a new failure. This is longer than any delay.
 const FAILURE_RECORD_TTL: Duration = Duration::from_secs(1800);
 /// Limit on throttle records, about 2 MiB. Beyond it, the least recently used record is evicted.
 const THROTTLE_RECORDS_MAX: usize = 20_000;

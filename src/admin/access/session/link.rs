@@ -1,6 +1,6 @@
 //! One-time sign-in links. An admin creates a link for a user, and whoever opens it first is signed
-//! in as that user. Only hashes of the links are stored, and only in memory, so a restart
-//! invalidates them.
+//! in as that user. The node stores only a hash of each link's secret code, and only in memory. A
+//! restart therefore invalidates all of the node's links.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

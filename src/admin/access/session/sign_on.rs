@@ -46,8 +46,8 @@ pub(super) const THROTTLE_ACCOUNT: &str = "<sign-on>";
 /// How long a discovery result is reused. Anybody can begin a sign-in, and could flood the provider
 /// with requests if the result were not cached.
 const DISCOVERY_TTL: Duration = Duration::from_secs(5);
-/// The maximum number of sign-in requests that wait for the provider at once. The limit keeps them
-/// from using up the node's overall request limit and blocking other clients.
+/// The maximum number of sign-in requests that wait for the provider at once. Without this limit,
+/// they could exhaust the node's overall request limit and block other clients.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// The intervals between checks of the provider. The first applies while the provider works, the
 /// second while it fails.
@@ -115,9 +115,9 @@ pub enum SignOnTestError {
     /// The provider's token endpoint fails, or rejects Ringfort's OAuth client credentials.
     #[error("{reason}")]
     TokenEndpoint { reason: String },
-    /// The provider rejects Ringfort as an OAuth client, but the settings may still be right. No
-    /// sign-in has supplied a real redirect URI yet, so the test sent a placeholder URI. The
-    /// provider may have rejected only that URI.
+    /// The provider rejects Ringfort as an OAuth client, but possibly only because of the test's
+    /// redirect URI. The test sends a placeholder URI until a sign-in has supplied a real one. So
+    /// the settings may still be right.
     #[error(
         "{reason}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
     )]
@@ -270,8 +270,8 @@ impl SignOn {
     fn report_failure(&self, failure: ProviderFailure) -> SignInError {
         match failure {
             ProviderFailure::Refused(reason) => {
-                // Only the start of the reason is logged, because the rest may quote a claim of the
-                // user's token.
+                // Log only the start of the reason, because the rest may quote a claim from the
+                // user's ID token.
                 tracing::warn!(
                     why = reason.split(['`', ';']).next(),
                     "a single sign-on is refused"

@@ -60,9 +60,10 @@ impl TestEnvironment {
                 .await?;
         }
 
-        // Allow the app's scheduled tasks the maximum lateness. A test can advance the clock far
-        // past a task's scheduled time, and a run that is too late is skipped. For a nightly task,
-        // the lateness depends on the real time of day, so a lower limit would make the test flaky.
+        // A scheduled run is skipped if it is too late, and a test can advance the clock far past
+        // the scheduled time. So allow the app's tasks the maximum lateness. With a lower limit,
+        // the real time of day would decide whether a nightly task runs, and the test would be
+        // flaky.
         let Tasks { tasks } = node.control_client.get("/v1/tasks").await?;
         for TaskView {
             name,

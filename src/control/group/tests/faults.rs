@@ -252,8 +252,8 @@ async fn a_leader_with_a_slow_disk_sends_heartbeats_for_two_seconds_and_then_ste
     assert!(!follower.0.has_live_leader(), "of an earlier term");
     send_request(&follower, leader, Request::SlowDiskHeartbeat(ballot)).await;
     assert!(follower.0.has_live_leader());
-    // `pretend_stalled` backdates the start of a write, but not to before the start of the uptime
-    // clock. To simulate a stall of over two seconds, first wait until the uptime is that long.
+    // `pretend_stalled` backdates the start of a write on the uptime clock, which cannot go below
+    // 0. So a stall of over two seconds can be simulated only after two seconds of uptime.
     eventually("time to stall", || {
         (Uptime::now().as_millis() > 2001).then_some(())
     })

@@ -1,7 +1,8 @@
-//! Correlates alarms, app errors and *lasting changes*, so that a diagnostics bundle's report
-//! states each cause once. The app is the customer's deployed code, and an *export* is one of its
-//! functions. A lasting change is a sustained shift in the rate, errors or latency of requests or
-//! background work.
+//! Correlates alarms, app errors and lasting changes, so that a diagnostics bundle's report states
+//! each cause once.
+//!
+//! A *lasting change* is a sustained shift in the rate, errors or latency of requests or background
+//! work. The *app* is the customer's deployed code, and an *export* is one of its functions.
 
 use serde_json::Value;
 
@@ -30,8 +31,8 @@ const RELATED_ERROR_GAP_S_MAX: u64 = 10;
 /// The tolerance for comparing the start times of alarms and lasting changes. Unless a change is
 /// recent, its start is known only to within five minutes.
 const START_TIME_TOLERANCE_MS: u64 = 5 * 60_000;
-/// An app may raise an alarm when a client device stops calling it. This is the longest expected
-/// time from the end of the calls to that alarm.
+/// An app may raise an alarm when it stops receiving calls from a client device. This is the
+/// longest expected delay between the last call and that alarm.
 const APP_ALARM_DELAY_MS_MAX: u64 = 30 * 60_000;
 
 /// A lasting change in the outcomes of requests or background work, as read from the bundle.
@@ -49,9 +50,9 @@ struct LastingChange {
     import_sources: Vec<Resource>,
 }
 
-/// Merges the lasting changes into `current_findings`. If an alarm explains a change, the change is
-/// added to that alarm's finding. Any other change gets its own finding if it is a fault (a failure
-/// or slowdown) or has caused alarms. Returns the remaining changes, which may be intentional.
+/// Merges the lasting changes into `current_findings`. A change that an alarm explains is added to
+/// that alarm's finding. A change that is a fault (a failure or slowdown), or has caused alarms,
+/// becomes a new finding. Returns the remaining changes, which may be intentional.
 pub(super) fn correlate(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -104,10 +105,11 @@ pub(super) fn correlate(
     trends
 }
 
-/// Reports external servers that were failing and have recovered. If an export's errors ended
-/// together with the errors of a server that it calls, the export's alarms are listed as
-/// consequences of the server's failure. Alarms usually outlast the failure, so without this
-/// finding they would appear with no cause.
+/// Reports external servers that were failing and have recovered. The app's alarms usually outlast
+/// such a failure, and would otherwise appear with no cause.
+///
+/// An export's alarms are listed as consequences of the failure if the export calls the server, and
+/// the errors of both ended at the same time.
 fn recovered_server_findings(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -195,7 +197,8 @@ fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
     [line].into_iter().chain(alarm.consequences)
 }
 
-/// Adds each recent error of the app to the finding about the affected export, queue, task or sink.
+/// Adds each recent error to the finding about the affected export, queue, task or sink. If there
+/// is no such finding, a recurring error of the app gets a new one.
 fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
     for error in document_items(documents, "outcomes", "/errors") {
         let reason = text_at(error, "/reason");
@@ -207,9 +210,9 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
         }
 
         let resources = known_resources(error, "/resources");
-        // The error's first resource is the component that failed. Ignore `Resource::APP` in any
-        // later position. Every finding about the app lists that resource, so the error would match
-        // all of those findings.
+        // The error's first resource is the component that failed. The other resources also link
+        // the error to a finding, except for `Resource::APP`. Every finding about the app lists
+        // that resource, so the error would match them all.
         let is_error_resource = |resource: &Resource| {
             resources.first() == Some(resource)
                 || (*resource != Resource::APP && resources.contains(resource))
@@ -258,8 +261,8 @@ impl LastingChange {
         };
         let change_kind = text_at(change_json, "/change");
 
-        // Older releases omit `impact`. Newer releases may send an unknown value. Treat an unknown
-        // value as a fault, so that it does not appear harmless.
+        // Older releases omit `impact`, which then defaults to `Changed`. A newer release may send
+        // an unknown value. Treat that as a fault, so that it does not appear harmless.
         let impact = change_json.get("impact").map_or(Impact::Changed, |impact| {
             parse_at(impact, "").unwrap_or(Impact::WorkFails)
         });
@@ -406,9 +409,9 @@ impl LastingChange {
                     .all(|resource| self.affected_resources.contains(resource))
         };
 
-        // Only failures raise these three alarms, so a mere slowdown does not explain them. They
-        // can also stay raised for a long time. A change that began long after the alarm was raised
-        // does not explain it either.
+        // These three alarms report failures, so a mere slowdown does not explain them. Neither
+        // does a change that began long after the alarm, which is common because they can stay
+        // raised for a long time.
         let is_failure_alarm = matches!(
             code,
             Code::JobsDead | Code::SinkParked | Code::RequestsRefused
@@ -446,9 +449,9 @@ impl LastingChange {
                 .any(|(alarm_code, kind)| alarm_code == code && affects_all_of_kind(kind))
     }
 
-    /// Whether this change may have caused an alarm that one of the app's stateful objects raised.
-    /// That is possible if calls from client devices began to fail shortly before the alarm. The
-    /// app never sees the failed calls, so its alarm cannot name them as the cause.
+    /// Whether this change may have caused an alarm that a stateful object of the app raised. That
+    /// is possible if devices' calls to the app began to fail shortly before the alarm. The app
+    /// never sees those calls, so its alarm cannot name their failure as the cause.
     fn may_explain_app_alarm(&self, alarm: &Finding) -> bool {
         // The refusals must affect a whole fleet (a group of devices). One refused device cannot
         // explain an alarm about the other devices.
@@ -479,9 +482,9 @@ impl LastingChange {
 
     /// Adds this change to the finding of the alarm that explains it.
     fn attach_to(self, alarm: &mut Finding) {
-        // This change's suspected causes (`linked_changes`) are more precise than the alarm's,
-        // because only a lasting change records when calls last succeeded. So the first change that
-        // is attached replaces the alarm's list, and later changes extend it.
+        // A lasting change records when calls last succeeded, so its suspected causes
+        // (`linked_changes`) are more precise than the alarm's. The first attached change therefore
+        // replaces the alarm's list. Later changes extend it.
         if self.change_kind == FAILS && alarm.code.is_some_and(Code::is_about_usage) {
             if alarm.concurrent_changes.is_empty() {
                 alarm.linked_changes.clear();

@@ -32,9 +32,9 @@ fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
         .collect()
 }
 
-/// Adds to `finding` the changes that may explain `alarm`. Also adds advice that support staff can
-/// pass on to the customer. Handles only alarms that clients, the app or the configuration may have
-/// caused, and not those about a faulty machine.
+/// Adds to `finding` the suspects (recorded changes that may explain `alarm`), and advice that
+/// support staff can pass on to the customer. Handles only alarms that clients, the app or the
+/// configuration may have caused. Alarms about a faulty machine are skipped.
 pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, finding: &mut Finding) {
     if Code::from_name(&text_at(alarm, "/code")) == Some(Code::AppAlarm) {
         return link_deployment(documents, finding);
@@ -72,10 +72,10 @@ pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, find
     };
     let mut changes = timeline_changes(documents);
 
-    // An `app_failing` alarm that names no machine reports that the app (the customer's deployed
-    // code) was rolled back. Its text already names the failed and the restored version. List no
-    // suspects for it: the timeline shows the rollback as a change, but the rollback is the
-    // failure's result and not its cause.
+    // List no suspects for a rollback of the app (the customer's deployed code). It is reported as
+    // an `app_failing` alarm without a machine, and the alarm's text already names the failed and
+    // the restored version. The timeline shows the rollback as a change, but the rollback is the
+    // result of the failure and not its cause.
     if code == Code::AppFailing
         && facts.machine.is_none()
         && alarm.get("node").is_none_or(Value::is_null)
@@ -84,8 +84,8 @@ pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, find
         changes.clear();
     }
 
-    // If similar requests still succeeded long after a change was made, that change did not cause
-    // the refusals. Drop it from the suspects.
+    // Drop a change from the suspects if requests like the refused ones still succeeded long after
+    // it. Such a change did not cause the refusals.
     if matches!(code, Code::AccessRefused | Code::RequestsRefused)
         && let Some(success_ms) = last_success_ms(documents, &facts.resources)
     {
@@ -151,8 +151,8 @@ fn last_success_ms(documents: &Documents, refused_resources: &[Resource]) -> Opt
 }
 
 /// Returns a line of evidence if the receiver of one of `sinks` has rejected deliveries. The alarm
-/// `sink_parked` shows only that deliveries were parked (set aside). The cause could be a rejection
-/// or an operator's command.
+/// `sink_parked` says only that deliveries were parked (dead-lettered), which an operator's command
+/// can also cause.
 fn describe_rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<String> {
     let is_rejection = |series: &&Value| {
         let sink = ResourceKind::Sink.named(&text_at(series, "/object"));

@@ -15,8 +15,8 @@ use ringfort_base::limits::LATE_TIMERS_THRESHOLD_PERCENT;
 /// A machine with at least this CPU load is expected to respond to pings late.
 const BUSY_CPU_PERCENT: u64 = 90;
 
-/// A link with this many late pings counts as bad. A single pause of the peer's process cannot
-/// reach this number, because the connection is closed after at most four late pings in a row.
+/// A link with this many late pings counts as bad. A single pause of the peer's process causes at
+/// most four, because the connection is then closed.
 const LATE_PINGS_THRESHOLD: usize = 5;
 
 /// One machine's view of its link to a peer.
@@ -203,7 +203,7 @@ impl LossyLinks {
 pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
     let mut links = all_peer_links(documents);
     // Ignore links to a machine that is down, because their ping statistics are stale. A peer
-    // counts as down if the last connection attempt failed. The exception is a link that has broken
+    // counts as down if the last attempt to connect to it failed, unless the link has broken
     // repeatedly.
     links.retain(|link| {
         link.peer.answered_pings > 0
@@ -302,9 +302,8 @@ pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
     })
 }
 
-/// Builds the finding for bad links that all end at `node`. The cause is either a bad network or
-/// CPU starvation. If the node's timers run late, the cause is CPU starvation, because a bad
-/// network does not delay timers.
+/// Builds the finding for bad links that all end at `node`. Blames CPU starvation if the node's
+/// timers run late, because a bad network does not delay timers. Otherwise blames the network.
 fn blame_common_machine(
     documents: &Documents,
     node: u64,

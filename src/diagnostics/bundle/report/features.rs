@@ -135,9 +135,9 @@ const TABLE_SPECS: &[TableSpec] = &[
 const DOCUMENT_VERSION_COLUMNS: &str =
     "Document=/name|Version=/version|In force from=/from|Made=/at|By=/by|Content=/what";
 
-/// The tables of features whose only data in a bundle is request statistics. Each entry has an HTML
-/// id, a title and keywords. A table shows each time series whose `activity` field contains one of
-/// the keywords.
+/// The tables for features whose only data in a bundle is request statistics, as
+/// `(HTML id, title, keywords)`. A table shows each time series whose `activity` field contains one
+/// of the keywords.
 const OUTCOME_TABLE_SPECS: [(&str, &str, &[&str]); 5] = [
     (
         "presence",

@@ -1,8 +1,9 @@
 //! The signal handlers of the worker process (the server itself). They write a snapshot of a
-//! thread's registers and stack to a buffer, which the supervisor (the parent process) reads. A
-//! signal may arrive inside the allocator or with any lock held, so the handlers only make system
-//! calls. They copy the stack by passing its address to `pwrite`. If the stack pointer is corrupt,
-//! `pwrite` returns an error, whereas a direct read would cause a second fault.
+//! thread's registers and stack to a buffer, which the supervisor (the parent process) reads.
+//!
+//! A signal may arrive inside the allocator or with any lock held, so the handlers only make system
+//! calls. They copy the stack by passing its address to `pwrite`, which returns an error if the
+//! stack pointer is corrupt. Reading the stack directly would cause a second fault in that case.
 #![expect(
     unsafe_code,
     reason = "signal handlers have no safe interface (ADR 49)"

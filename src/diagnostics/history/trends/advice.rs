@@ -1,5 +1,5 @@
-//! Advises an operator what to check first for a trend, based on the usual causes of such a trend.
-//! A series counts one kind of result that clients get. A trend is a lasting change in a series.
+//! Tells an operator what to check first for a trend, based on its usual causes. A trend is a
+//! lasting change in a series, and a series counts one kind of result that clients get.
 
 use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;

@@ -1,10 +1,11 @@
-//! Adds evidence to groups of related symptoms. A symptom is a `Trend`: a lasting change in a
-//! metric series, such as a rise in failed requests. A `SymptomGroup` holds the symptoms of one
-//! cause. Its `lead` is the root symptom, and its `effects` follow from the lead.
+//! Turns groups of related symptoms into findings ([`LastingChange`]), by adding evidence.
+//!
+//! A symptom is a `Trend`: a sustained shift in a metric series, such as a rise in failed requests.
+//! A `SymptomGroup` holds the symptoms of one cause. Its `lead` is the root symptom, and its
+//! `effects` follow from the lead.
 //!
 //! There are two kinds of evidence: the errors of the affected components, and suspects. A suspect
-//! is a change to configuration or data that was made when the symptoms began. A cause with its
-//! evidence is a finding, reported as a [`LastingChange`].
+//! is a change to configuration or data that was made when the symptoms began.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -41,8 +42,7 @@ const CRASH_COUNT_MIN: u64 = 3;
 /// a pause of at least this many seconds.
 const IDLE_BEFORE_WRITES_S: u64 = 60;
 /// If client errors exceed this share of all requests, they count as a failure of the whole
-/// cluster. This happens, for example, if a group of devices loses its sign-in key and all of the
-/// devices are refused.
+/// cluster. An example is a whole group of devices that is refused after losing its sign-in key.
 const WIDESPREAD_ERROR_SHARE: f64 = 0.2;
 const MINUTE_S: u64 = 60;
 
@@ -83,9 +83,10 @@ impl ClusterEvidence<'_> {
         let mut merged_causes: Vec<(SymptomGroup, Suspects)> = Vec::new();
         for mut cause in causes.into_iter().take(FINDINGS_MAX) {
             let mut suspects = self.select_suspects(&cause, &changes);
-            // After the app (the customer's deployed code) has changed, a "not found" result is
-            // weak evidence. The new version may read a missing optional key, and then fail for an
-            // unrelated reason. So if the lead is such a result, make the first effect the lead.
+            // If the lead is a "not found" result after a change to the app (the customer's
+            // deployed code), make the first effect the lead. Such a miss is weak evidence: the new
+            // version may read an optional key that is absent, and then fail for an unrelated
+            // reason.
             let may_be_harmless_miss =
                 cause.lead.change == FAILS && !cause.lead.series.is_failure();
             if may_be_harmless_miss
@@ -120,8 +121,8 @@ impl ClusterEvidence<'_> {
             )
         });
 
-        // `shortly_before` lists timeline entries with no known link to a finding. Remove from it
-        // every entry that is `linked` to any of the findings.
+        // `shortly_before` is for timeline entries that have no known link to a symptom. So remove
+        // every entry that any finding lists in `linked`.
         let linked_entries =
             Vec::from_iter(findings.iter().flat_map(|finding| finding.linked.clone()));
         for finding in &mut findings {
@@ -195,9 +196,9 @@ impl ClusterEvidence<'_> {
             self.add_changed_task(lead, &resources, &changes, &mut suspects);
         }
 
-        // An export (a function of the app) or an external server may have had no calls before the
-        // fault began. Then no change broke it, so do not blame a change. Keep `linked_changes`
-        // only if nearly all of its calls have failed.
+        // If an export (a function of the app) or an external server had no calls before the fault
+        // began, it is not known to have worked. So do not claim that a change broke it. Keep
+        // `linked_changes` only if nearly all of its calls have failed.
         if lead.is_fault() && lead.series.kind.belongs_to_app() {
             let periods = self
                 .traffic
@@ -214,10 +215,10 @@ impl ClusterEvidence<'_> {
         suspects
     }
 
-    /// If reads miss keys, checks whether a changed scheduled task is the cause, and adds that
-    /// change to `suspects`. The task may have stopped refreshing keys that have a TTL. The change
-    /// counts only if the writes to the bucket stopped at the same time. It may be older than other
-    /// suspects, because the keys expire a whole TTL after their last write.
+    /// For reads of missing keys, adds a change of a scheduled task to `suspects`. The changed task
+    /// may have stopped refreshing keys that have a TTL. The change counts only if the writes to
+    /// the bucket stopped with it. It may precede the misses by a whole TTL, so it can be older
+    /// than other suspects.
     fn add_changed_task(
         &self,
         miss_trend: &Trend,
@@ -351,9 +352,9 @@ impl ClusterEvidence<'_> {
         }
 
         let errors = self.view.errors.iter().filter(|error| {
-            // Ignore rare crashes of the app's process, which are probably unrelated. The check of
-            // `affected` below cannot exclude them, because `affected` contains the app whenever
-            // any of the app's code fails or is slow.
+            // Ignore rare crashes of the app's process, which are probably unrelated. They would
+            // pass the check of `affected` below, because `affected` contains the app whenever any
+            // of the app's code fails or is slow.
             let is_isolated_crash =
                 error.resources.first() == Some(&Resource::APP) && error.count < CRASH_COUNT_MIN;
             cause.has_fault()
@@ -518,10 +519,11 @@ impl ClusterEvidence<'_> {
     }
 }
 
-/// Whether `writes` may have caused `symptom` in the same bucket. The answer is a guess, because
-/// the written keys are unknown. Writes never explain refused requests. Uploads are never blamed,
-/// because they may only have added a file that nobody reads. An upload that replaces a file in use
-/// by devices is already a suspect through the timeline.
+/// Whether `writes` may have caused `symptom` in the same bucket. This is a guess, because the
+/// written keys are unknown. Writes are blamed, with two exceptions:
+/// - Writes never explain refused requests.
+/// - An upload may only have added a file that nobody reads. An upload that replaces a file in use
+///   by devices is in the timeline, so it is already a suspect.
 fn may_cause(writes: &Series, symptom: &Series) -> bool {
     let is_refused = symptom.is_client_request()
         && symptom.kind == SeriesKind::Bucket
@@ -586,10 +588,9 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     }
 }
 
-/// Whether `trend` is a rise that coincides with the loss of a machine. Such a rise is not real.
-/// The lost machine's clients have moved to other machines, which now count their requests. The
-/// counts of their earlier requests were on the lost machine and are missing, so the total appears
-/// to rise.
+/// Whether `trend` is an apparent rise caused by the loss of a machine. That machine's clients have
+/// moved to other machines, which now count their requests. The counts of their earlier requests
+/// were lost with the machine, so the total only seems to rise.
 fn is_caused_by_lost_machine(trend: &Trend, timeline: &[EntryView], now_ms: u64) -> bool {
     let onset_ms = now_ms.saturating_sub(trend.age_s * 1000);
     let losses = timeline.iter().filter(|entry| {

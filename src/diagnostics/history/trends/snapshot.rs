@@ -1,6 +1,6 @@
-//! Collects two things from all machines: the outcomes (the results that clients got), and the
-//! dependencies between components, such as which queue calls which app function. The analysis of
-//! both is a [`Snapshot`], which is cached for the console pages that update live.
+//! Collects from all machines the outcomes (the results that clients got) and the dependencies
+//! between components, such as which queue calls which app function. Analyzes both into a
+//! [`Snapshot`], which is cached for the console pages that update live.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -179,9 +179,9 @@ impl Trends {
 
 fn merge_histories(counts: &[History], durations: &[History]) -> Traffic {
     // Find how far back every counted outcome also has a duration. Older releases recorded only
-    // counts, so a machine's counts may reach further back than its durations. Take the shortest
-    // history of durations among such machines. A newly joined machine is not among them, because
-    // both of its histories are equally short.
+    // counts, so an upgraded machine has a shorter history of durations than of counts. The
+    // shortest such history is the limit. A newly joined machine sets no limit, because both of its
+    // histories are equally short.
     let covered_s = |part| MergedHistory::from_histories(std::slice::from_ref(part)).covered_s();
     let covered_spans = counts
         .iter()

@@ -1,7 +1,7 @@
-//! Mails digests of the alarms that the hosted app defines. The app has stateful objects, and each
-//! object can raise such an alarm. A digest covers one alarm, and reports the objects that have
-//! newly raised it. The recipients in the setting `mail_to` get only the number of objects. Those
-//! in `mail_alarms` get the objects' ids.
+//! Mails digests of app-defined alarms. The hosted app defines these alarms, and its stateful
+//! objects raise them. A digest is a mail about the objects that have newly raised one alarm. The
+//! recipients in the setting `mail_alarms` get the objects' ids. Those in `mail_to` get only the
+//! number of objects.
 //!
 //! [`Digests::scan`] is called periodically, and reads one page of objects per alarm. With more
 //! objects a full scan takes longer, but the cost of each call stays the same.
@@ -134,8 +134,8 @@ impl Digests {
             }
             let (subject, text) = compose_digest(alarm, unsent_ids.len());
 
-            // When the first object raises the alarm, `mail_to` gets an ordinary alarm mail. A mail
-            // with the count is needed only for further objects. There are further objects if
+            // The recipients in `mail_to` learn of the first object from the ordinary alarm mail.
+            // They need a count only if further objects have raised the alarm. That is the case if
             // several ids are unsent, or if the ordinary mail has already been sent.
             let needs_count_mail = unsent_ids.len() > 1
                 || mailed_alarms.contains(&AlarmKey {

@@ -16,9 +16,9 @@ use ringfort_store::data_dir;
 
 /// The hourly limit on mails about alarms and crashes. Further mails would add no information.
 const MAILS_PER_HOUR_MAX: u32 = 6;
-/// The number of digests that one alarm may send in a burst. After that, it may send one per
-/// [`DIGEST_INTERVAL_MS`]. A digest is a mail that lists the hosted app's stateful objects that
-/// have raised an app-defined alarm.
+/// A digest is a mail about an app-defined alarm: it lists the hosted app's stateful objects that
+/// have raised the alarm. Each alarm may send this many digests in a burst, and then one per
+/// [`DIGEST_INTERVAL_MS`].
 const DIGEST_BURST: u64 = 3;
 const DIGEST_INTERVAL_MS: u64 = 600_000;
 
@@ -42,8 +42,8 @@ pub(super) struct MailLedger {
     /// the clock changes.
     #[serde(rename = "reports")]
     pub(super) handled_report_ids: BTreeSet<CrashId>,
-    /// For each app-defined alarm, the Unix time in milliseconds at which its digest allowance is
-    /// back to a full burst.
+    /// For each app-defined alarm, when it may again send a full burst of digests, in Unix
+    /// milliseconds.
     #[serde(rename = "digests")]
     digest_refill_times: BTreeMap<String, u64>,
     /// For each alarm, the ids of the objects that wait for the next digest. They are saved because
@@ -76,8 +76,9 @@ impl MailLedger {
         MAILS_PER_HOUR_MAX.saturating_sub(self.mail_count)
     }
 
-    /// Filters this machine's crash reports down to those that may need a mail. Also drops each
-    /// mailed fingerprint that has no recent report, and each handled id whose report is gone.
+    /// Returns those of this machine's crash reports that may need a mail. Also prunes the ledger:
+    /// a fingerprint is removed once it has no recent report, and a report id once its report is
+    /// deleted.
     pub(super) fn new_crashes(&mut self, mut reports: Vec<Short>, now_ms: u64) -> Vec<Short> {
         let recent_range_ms = now_ms.saturating_sub(time::millis(UNSENT_MAIL_TTL))
             ..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
@@ -113,8 +114,9 @@ impl MailLedger {
     /// Returns whether the alarm's rate limit allows a digest now, and counts the digest if so.
     /// Digests do not count towards the hourly limit for the cluster's own alarms.
     pub(super) fn try_count_digest(&mut self, alarm_subject: String, now_ms: u64) -> bool {
-        // `refilled_at_ms` is when an alarm's burst allowance is full again. Each digest postpones
-        // that time by one interval. Drop the times that have passed. Also drop those later than
+        // Each alarm has a token bucket, stored as the time at which it is full again
+        // (`refilled_at_ms`). Each digest postpones that time by one interval. Remove the times
+        // that have passed, because those token buckets are full. Also remove those after
         // `refill_max_ms`, which only a wrong clock can produce.
         let refill_max_ms = now_ms + DIGEST_BURST * DIGEST_INTERVAL_MS;
         self.digest_refill_times

@@ -58,8 +58,8 @@ pub struct Outbox {
 /// The current delivery failures, and their retry times.
 #[derive(Default)]
 struct DeliveryState {
-    /// The settings and password with which the failures occurred. If either changes, the failures
-    /// are cleared and mail is retried immediately.
+    /// The mail settings and password of the last send attempt. If either changes, the failures are
+    /// cleared and mail is retried immediately.
     settings: Option<(MailOptions, Option<String>)>,
     /// A failure that blocks all mail.
     blocking_failure: Option<PendingRetry>,
@@ -89,7 +89,7 @@ impl PendingRetry {
         let delay = if failure.kind == FailureKind::Login {
             LOGIN_RETRY_DELAY
         } else {
-            // Use no jitter, because it could make the delay shorter than a greylisting delay.
+            // Use no jitter, because a retry that comes early may still be deferred by greylisting.
             backoff.next_delay(0)
         };
         Self {
@@ -280,9 +280,9 @@ impl Outbox {
         rejected_mails
     }
 
-    /// Tries once to send a mail, bypassing the on-disk queue. The timeout is short, so a mail may
-    /// arrive even though this fails. Use this only if a duplicate mail is harmless. Fails while
-    /// mail is paused after a refused login.
+    /// Tries once to send a mail, bypassing the on-disk queue. The timeout is short, so the call
+    /// may fail even though the relay has accepted the mail. Use this function only if a duplicate
+    /// mail is harmless. Fails while mail is paused after a refused login.
     pub(super) async fn send_unqueued(
         &self,
         options: &MailOptions,

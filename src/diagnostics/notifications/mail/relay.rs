@@ -24,8 +24,9 @@ use ringfort_runtime::worker;
 /// delays alarms. A timeout before the body is safe to retry, because the relay does not have the
 /// mail yet.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for the reply after the message body. It is long, because the relay may already have
-/// accepted the mail, and a retry would deliver it twice (RFC 5321 §4.5.3.2.6).
+/// The timeout for the reply after the message body. It is long to avoid duplicates: the relay may
+/// already have accepted the mail, so a retry after a timeout could deliver it twice (RFC 5321
+/// §4.5.3.2.6).
 const BODY_REPLY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for `QUIT` is short, because nothing depends on its reply.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -319,10 +320,11 @@ impl Connector<'_> {
         };
 
         if authorities.is_some() && is_certificate_error(&error) {
-            // Validation fails if the setting `mail_ca` holds the relay's own certificate and not a
-            // CA certificate. So reconnect without validation, and accept the relay only if its
-            // certificate equals a configured one. This is safe: lettre still checks that the relay
-            // has the private key, and only the SMTP greeting is sent before the comparison.
+            // The setting `mail_ca` may hold the relay's own certificate instead of a CA
+            // certificate, and validation then fails. So reconnect without validation, and accept
+            // the relay only if its certificate is one of those in `mail_ca`. This is safe: lettre
+            // still checks that the relay has the private key, and only the SMTP greeting is sent
+            // before the certificates are compared.
             let non_validating_tls = tls
                 .dangerous_accept_invalid_certs(true)
                 .dangerous_accept_invalid_hostnames(true)

@@ -1,5 +1,5 @@
-//! Sends the mails for check-ins, the cluster's periodic status reports to the vendor. There are
-//! two kinds of mail: the status summary for the vendor, and notices for the customer's admins.
+//! Sends the mails related to check-ins. A check-in is the cluster's periodic status report to the
+//! vendor. `mail_summary` sends that report, and `mail_notice` notifies the customer's admins.
 
 use lettre::message::{MultiPart, SinglePart};
 

@@ -101,8 +101,8 @@ async fn a_peer_is_reached_at_a_former_address_of_the_dialler_or_at_a_hinted_add
     node2.add_peer(&node1);
     node3.add_peer(&node1);
     node1.peers.set_former_addresses(vec![node2.address()]);
-    // Give `node1` its own address as the address of `node2`, so that it dials itself. It must not
-    // report that dial as a duplicate node id.
+    // Give `node1` its own address as the address of `node2`, so that it dials itself. Reaching
+    // itself must not count as a duplicate node id.
     assert!(node1.peers.add_member(node2.id, vec![node1.address()]));
     assert!(node1.peers.add_member(node3.id, Vec::new()));
     node1.wait_for_all_lanes_up(&node2).await;

@@ -563,7 +563,7 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
         RefusalReason::IncompatibleVersions
     );
     assert_counted_and_healthy(&node1, &node2, TransportEvent::FrameUnknown, 1).await;
-    // The refused node reports the reason.
+    // A node that is refused for its versions shows the refusal's text in its link status.
     let newer_node = start_node(3, 7, 8);
     newer_node.add_peer(&node1);
     newer_node.wait_for_error(0, "4 to 5").await;

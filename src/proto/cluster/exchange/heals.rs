@@ -3,14 +3,14 @@
 //! is for display only. A repair has these steps:
 //!
 //! ```text
-//! roots differ → search for the keys → pause → recheck → fetch and send → quiet period
-//!   → roots match in the next round
+//! roots differ → find the differing keys → pause → compare those keys again
+//!   → exchange their values → quiet period → roots match in the next round
 //! ```
 //!
-//! The quiet period is the time without writes after which a Merkle root is considered stable. The
-//! estimate assumes that each step handles the whole partition, so it is usually too long. It is
-//! too short if a comparison fails (a lost response, a full disk), because the repair then restarts
-//! only in the next round.
+//! The pause lets writes in flight arrive. The quiet period is the time without writes after which
+//! a Merkle root is considered stable. The estimate assumes that each step handles the whole
+//! partition, so it is usually too long. It is too short if a comparison fails (a lost response, a
+//! full disk), because the repair then restarts only in the next round.
 
 use crate::cluster::exchange::RECHECK_DELAY_MS;
 use ringfort_base::limits::{

@@ -12,8 +12,8 @@ use ringfort_base::id::{NodeId, PartitionId};
 pub const BUSY_COMPARISON_INTERVAL_MS: u64 = 10_000;
 /// While the roots keep differing, one in this many comparisons is [`CompareMode::Thorough`].
 pub const THOROUGH_COMPARISON_PERIOD: u32 = 64;
-/// If a comparison reads at least this many pages of key fingerprints (hashes) and repairs nothing,
-/// the next comparison waits for a backoff.
+/// A comparison that reads at least this many pages of key fingerprints (hashes) is expensive. If
+/// it repairs nothing, the next comparison waits for a backoff.
 pub const LONG_SEARCH_PAGES: u32 = 16;
 const BACKOFF_MS_MAX: u64 = 3_600_000;
 /// After this long without a root from the other owner, it is unknown whether the copies differ.
@@ -28,9 +28,9 @@ pub struct CopyState {
     pub differs_since_ms: Option<u64>,
     /// When the roots last differed.
     last_differed_ms: u64,
-    /// When the roots first differed after a gap of at least [`UNCOMPARED_AFTER_MS`] without
-    /// differing roots. Such a gap occurs while the other owner is down, and does not count towards
-    /// the duration of a difference.
+    /// When differing roots were first seen again, after none for at least [`UNCOMPARED_AFTER_MS`].
+    /// Such a gap occurs while the other owner is down. `pairs_differing_for` measures a difference
+    /// from this time at the earliest, so that the downtime does not count.
     exchange_resumed_ms: u64,
     /// When the last comparison ended.
     last_compared_ms: Option<u64>,

@@ -606,8 +606,8 @@ fn a_node_that_keeps_sending_does_not_stay_suspect() {
             .flat_map(|other| [(NodeId(1), *other), (*other, NodeId(1))])
             .collect();
         // With some seeds, the links are restored just after one peer is declared dead, while the
-        // other peer is still suspect. By then `foca`, the SWIM library, has dropped the
-        // suspicion's timer, so the failure detector must clear the suspicion itself.
+        // other peer is still suspect. By then `foca`, the SWIM library, has dropped the timer that
+        // ends the suspicion. `Membership::clear_overdue_suspicions` must end it instead.
         let outage_ms = 1_000 + world.rng.next_u64() % 9_000;
         world.run(outage_ms);
         world.cut_links.clear();

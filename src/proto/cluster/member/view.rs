@@ -11,8 +11,8 @@ use crate::cluster::member::message::{Goodbye, GossipRecord, StatusReport};
 use ringfort_base::limits::{FIRST_CONTACT_GRACE, NODE_LOST_AFTER, RECENT_CONTACT_WINDOW};
 use ringfort_base::time::millis;
 
-/// How long `is_sending` stays true after a report that arrived while the peer was already marked
-/// down. The timeout is long, because a peer that receives no replies sends less and less often.
+/// If a report arrives from a peer that is already marked down, `is_sending` stays true for this
+/// long. The timeout is long, because a peer that receives no replies sends less and less often.
 const DOWN_BUT_SENDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node that announced a restart may be away before it is marked down. The node must
 /// replay its journal before it responds again.
@@ -88,8 +88,8 @@ pub enum MayReturnReason {
     WasUpRecently {
         ago_ms: u64,
     },
-    /// The observer has no report from the node, but has watched it too briefly to conclude that it
-    /// is lost.
+    /// The observer has no report from the node, but has not waited long enough to conclude that
+    /// the node is lost.
     ObservedTooBriefly {
         observed_ms: u64,
     },
@@ -162,9 +162,9 @@ impl PeerState {
     /// Returns why the peer may still return, or `None` if it has been away long enough to count as
     /// permanently lost.
     pub fn may_return(&self, now_ms: u64) -> Option<MayReturnReason> {
-        // Count the absence from the peer's last report or its last status change, whichever is
-        // later. The report alone could overstate the absence, because the peer stays up for as
-        // long as other nodes can reach it.
+        // Measure the absence from the peer's last report or its last status change, whichever is
+        // later. The report's age alone could overstate the absence. A peer whose reports do not
+        // reach this node still counts as up while other nodes can reach it.
         let last_seen_ms = self.status_since_ms.max(self.reported_at_ms.unwrap_or(0));
         let ago_ms = now_ms.saturating_sub(last_seen_ms);
         match self.status {

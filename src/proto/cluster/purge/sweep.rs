@@ -20,8 +20,8 @@ const SLOT_SECONDS: u64 = 600;
 /// section has been busy.
 const PAUSE_MS_MIN: u64 = 10_000;
 const PAUSE_MS_MAX: u64 = 600_000;
-/// Every sweep rereads the rows that cannot be purged. To limit that work, many such rows raise the
-/// maximum pause above `PAUSE_MS_MAX`, to this value times the number of rows. A partition then
+/// Every sweep rereads the rows that cannot be purged. To limit that work, the maximum pause is
+/// this value times the number of such rows, if that exceeds `PAUSE_MS_MAX`. A partition then
 /// rereads about 10 rows a second, and all 256 partitions about 2,560.
 const PAUSE_MS_PER_UNPURGED_ROW: u64 = 100;
 /// The maximum pause, however many rows are unpurged.
@@ -39,7 +39,8 @@ pub enum DueSection {
 impl DueSection {
     pub const ALL: [Self; 2] = [Self::Deleted, Self::Expiring];
 
-    /// Returns the latest [`DueRow::due_second`] that is due at this wall time.
+    /// Returns the latest [`DueRow::due_second`] that is due at this wall time. Deleted objects are
+    /// always due.
     pub fn last_due_second(self, wall_ms: u64) -> u64 {
         match self {
             Self::Deleted => u64::MAX,

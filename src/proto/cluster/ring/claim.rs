@@ -6,9 +6,9 @@
 //! - As little data as possible moves.
 //!
 //! The algorithm first fills the leading three positions of all lists together, because most
-//! buckets have three replicas. It then fills the remaining positions one at a time. All nodes
-//! compute the same lists, because the algorithm uses only integer arithmetic and a fixed iteration
-//! order.
+//! buckets have three replicas, which are the first three owners. It then fills the remaining
+//! positions one at a time. All nodes compute the same lists, because the algorithm uses only
+//! integer arithmetic and a fixed iteration order.
 //!
 //! Source: Garage computes its layout as a minimum-cost flow (Auvolat et al.,
 //! `doc/optimal_layout_report`). Claim v4 of riak_core places replicas in distinct locations. The
@@ -34,10 +34,10 @@ const LEADING_POSITIONS: usize = 3;
 
 /// The cost of a move: assigning a partition to a node that did not own it.
 const MOVE_COST: u64 = 1;
-/// The cost of assigning a partition to a node beyond its share (the number of partitions that its
-/// weight entitles it to). One run of `fill_positions` makes fewer than 2^10 moves, so this cost
-/// exceeds that of all moves together. Balance thus takes priority over avoiding moves. Zone limits
-/// need no cost, because they are hard constraints.
+/// The cost of assigning a node more partitions than its share, which is set by its weight. One run
+/// of `fill_positions` makes fewer than 2^10 moves, so this cost exceeds that of all moves
+/// together. Balance thus takes priority over avoiding moves. The limits on owners per zone need no
+/// cost, because they are hard constraints.
 const OVER_SHARE_COST: u64 = 1 << 20;
 
 /// Computes the preference lists of all partitions. Each list contains every node with a nonzero
@@ -139,8 +139,8 @@ impl ClaimInput {
         self.fill_positions(&empty_lists, len, &self.shares.apportion(len), cost)
     }
 
-    /// Orders each partition's set of owners. At each list position, a node appears in proportion
-    /// to its weight, and the first two owners are in distinct zones.
+    /// Orders each partition's set of owners. Each node gets a share of each list position in
+    /// proportion to its weight. The first two owners are in distinct zones if possible.
     fn order_leading_owners(&self, owner_sets: &OwnerLists) -> OwnerLists {
         let node_count = self.shares.nodes.len();
         let mut partition_counts = vec![0; node_count];

@@ -40,9 +40,9 @@ pub struct Candidate {
 pub struct Layout {
     /// Rises with every change of owners or quorums.
     pub version: u64,
-    /// The version at which the last change of owners or quorums was started, for example by
-    /// committing a plan (new owners for all partitions). Unlike `version`, it stays the same when
-    /// a transition advances to its next phase.
+    /// The version at which the last change of owners or quorums began. Committing a plan (new
+    /// owners for all partitions) begins such a change, for example. Unlike `version`, this field
+    /// stays the same when a transition advances to its next phase.
     pub planned_version: u64,
     /// The nodes that may own partitions, according to the last committed plan.
     pub candidates: BTreeMap<NodeId, Candidate>,
@@ -235,9 +235,9 @@ impl Assignment {
         self.lists().map(move |list| list.write_quorum(replication))
     }
 
-    /// Returns the quorums for a *stable* read, which returns a value only after these quorums have
-    /// stored it. Then no later read misses the value, even if its write was never acked. Each list
-    /// has one quorum, whose size is the smaller of R and W.
+    /// Returns the quorums for a *stable* read: one per list, of size min(R, W). A stable read
+    /// returns a value only after these quorums have stored it. So no later read misses the value,
+    /// even if its write was never acked.
     pub fn stable_read_quorums(
         &self,
         replication: BucketReplication,
@@ -295,9 +295,9 @@ impl Assignment {
         epoch < self.epoch && !Mutant::AcceptAStaleEpoch.is_on()
     }
 
-    /// Whether to withhold the ack for a write that has just become durable. `epoch` is the write's
-    /// epoch. If the epoch changed during the write's flush to disk, new owners may already have
-    /// copied the partition from this node without the write.
+    /// Whether to withhold the ack for a write that has just become durable. `epoch` is the epoch
+    /// that the write carried. If the partition's epoch rose during the flush to disk, new owners
+    /// may already have copied the partition from this node and missed the write.
     pub fn is_too_late_to_ack(&self, epoch: u64) -> bool {
         self.is_stale_epoch(epoch) && !Mutant::AckAfterHandoff.is_on()
     }
@@ -421,8 +421,8 @@ impl Layout {
     /// an owner, and all owners must be synced. The partition must not be in a transition, because
     /// new owners might need to copy from the node.
     ///
-    /// Only the bucket's first N nodes in the list count as owners here. Checking the whole list
-    /// would prevent all deletion in a small cluster, where every node is in every list.
+    /// Only the first N nodes in the list count as owners here. Checking the whole list would
+    /// prevent all deletion in a small cluster, where every node is in every list.
     pub fn may_delete_data(
         &self,
         node: NodeId,
@@ -446,7 +446,8 @@ impl Layout {
     }
 
     /// Whether a change of a bucket's N, R and W is complete, so that the previous values can be
-    /// dropped. The change is complete once those values affect no list.
+    /// dropped. It is complete once every list has the owners and quorum sizes of the latest
+    /// values.
     pub fn is_replication_settled(&self, replication: BucketReplication) -> bool {
         let latest_replication = BucketReplication::from(replication.latest);
         self.assignments()

@@ -15,8 +15,8 @@ use ringfort_base::id::NodeId;
 
 /// What a node must merge to become synced in one list of a partition.
 ///
-/// A merge counts only if its source was listed in `requirements` at that time, because an unlisted
-/// source may not have been synced yet. Earlier merges stop counting when `target_list_id` or
+/// A merge counts only if `requirements` listed its source when the merge took place. An unlisted
+/// source may not have been synced yet. All merges stop counting when `target_list_id` or
 /// `source_list_id` changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeSources {
@@ -90,8 +90,8 @@ impl Assignment {
     }
 
     /// Returns the sources for a *refill*, which restores a node that has lost acked data. The
-    /// layout first [marks the node as lost](super::layout::Layout::mark_lost). The node must then
-    /// merge N-W+1 *other* owners before it serves again, or all other owners if there are fewer.
+    /// layout first [marks the node as lost](super::layout::Layout::mark_lost). Before it serves
+    /// again, the node must merge N-W+1 *other* owners, or all other owners if there are fewer.
     ///
     /// One source is not enough, because a write may have been only on this node and W-1 others.
     /// With W = 1, a write that only this node stored cannot be recovered.
@@ -146,9 +146,9 @@ impl Assignment {
             let other_owners = || rule.owners.iter().copied().filter(|&owner| owner != node);
             let member_owners = || other_owners().filter(|&owner| is_member(owner));
 
-            // Count the owners that are synced or can become synced. That takes at least one synced
-            // owner to merge from. Owners marked as lost do not count, because they need a refill
-            // themselves.
+            // Count the other members that are synced or can become synced. An unsynced owner can
+            // become synced only by merging a synced one. Owners marked as lost do not count,
+            // because they need a refill themselves.
             let has_synced_member = member_owners().any(|owner| self.current.is_synced(owner));
             let syncable_count = member_owners()
                 .filter(|&owner| has_synced_member && !is_lost(owner))
@@ -182,9 +182,8 @@ impl Assignment {
     }
 
     /// Whether `source` sends a bucket's data to `receiver`. It does if `source` owns the bucket in
-    /// the current list, and `receiver` owns the bucket in either list. The receiver does not need
-    /// the buckets that it does not own. Gaining such a bucket takes another transition, in which
-    /// the receiver merges its sources again.
+    /// the current list, and `receiver` owns it in either list. Skipping the other buckets is safe:
+    /// the receiver can gain one only through another transition, in which it merges again.
     pub fn sends_bucket(
         &self,
         source: NodeId,
@@ -220,10 +219,9 @@ impl Assignment {
             .iter()
             .copied()
             .filter(|&replication| list.quorum_rule(replication).owners.contains(&node));
-        // For the current list, skip the buckets whose only owner is this node, because they have
-        // no source. Such a bucket has no writes to copy, because it was created after the list
-        // became current. Had it existed earlier, the list could not have become current with this
-        // node unsynced.
+        // For the current list, skip the buckets whose only owner is this node. They have no
+        // source, and need none, because they were created after the list became current. (An older
+        // bucket would have kept the list from becoming current until its only owner was synced.)
         let owned_buckets = owned_buckets
             .filter(|&replication| is_next_list || list.quorum_rule(replication).owners.len() > 1);
         let requirements = owned_buckets.map(|replication| {

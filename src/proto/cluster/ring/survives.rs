@@ -15,9 +15,8 @@ use ringfort_base::id::{NodeId, PartitionId};
 #[cfg(test)]
 mod tests;
 
-/// The failures that the cluster tolerates. A *margin* is the number of further failures that it
-/// can tolerate. Weak buckets (R+W <= N) are evaluated separately, because their reads may miss
-/// acknowledged writes.
+/// The cluster's *margins*: how many further failures it can tolerate. Weak buckets (R+W <= N) are
+/// evaluated separately, because their reads may miss acknowledged writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FaultTolerance {
     /// The smallest margins among buckets with R+W > N. A cluster without buckets is evaluated with

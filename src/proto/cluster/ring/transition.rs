@@ -161,9 +161,9 @@ impl Layout {
     /// layout version `adopted_version`, and is synced in `synced_lists`. A list is identified by
     /// its partition and its `since_version`.
     ///
-    /// An entry of `synced_lists` is ignored if the node had not adopted the partition's epoch.
-    /// Such an entry may be outdated: the node may have lost its data since, which raises the
-    /// epoch. The node reports again after adopting the epoch.
+    /// An entry of `synced_lists` is ignored if the partition's epoch exceeds `adopted_version`.
+    /// The entry may be outdated, because `mark_lost` raises the epoch when a node loses its data.
+    /// The node reports again after adopting the epoch.
     pub fn handle_sync_report(
         &mut self,
         node: NodeId,
@@ -231,9 +231,9 @@ impl Layout {
     /// merged the data of its [refill sources](Assignment::refill_sources) and reported that it is
     /// synced.
     ///
-    /// Raises the epochs of the node's partitions, so that writes in flight are refused. Without
-    /// that, a write could count an ack for a copy that the node has since lost. The refill would
-    /// not restore that copy if the write reached the sources after the node had merged them. The
+    /// Also raises the epochs of the node's partitions, so that writes in flight are refused. Such
+    /// a write may hold an ack from this node for a copy that is now lost. If the write reaches the
+    /// other owners only after the node has merged their data, nothing restores that copy. The
     /// write would then succeed with too few copies.
     pub fn mark_lost(&mut self, node: NodeId) {
         self.version += 1;
@@ -267,8 +267,9 @@ impl Layout {
     }
 
     /// Lets the cluster continue without `gone_nodes`, which are permanently lost
-    /// (`--accept-loss`). Marks those nodes as unsynced. Returns the *blocked* partitions, which
-    /// could not make progress without those nodes. A blocked partition may have lost acked writes.
+    /// (`--accept-loss`). Marks those nodes as unsynced. A partition is *blocked* if it cannot make
+    /// progress without them. Returns the blocked partitions that were forced to continue. These
+    /// may have lost acked writes.
     ///
     /// In a blocked partition, `gone_nodes` are removed from the current list, and the next owners
     /// merge the data of all remaining owners. If the removal empties the current list, the next
@@ -395,8 +396,8 @@ impl Assignment {
         }
 
         if let Some(reads_since_version) = next.reads_since_version {
-            // The current list must stay while a read with an earlier epoch can still reach a
-            // quorum in it.
+            // A node with an older layout still reads from the current list. Keep that list until
+            // enough of its owners have adopted the newer epoch to deny such a read its quorum.
             if !replications.iter().all(|&replication| {
                 self.current
                     .is_unreadable(replication, |node| has_adopted(node, reads_since_version))
@@ -549,9 +550,9 @@ impl PreferenceList {
         !self.has_lost_owners && is_equivalent_at(self.since_version) && is_equivalent_at(version)
     }
 
-    /// Switches to `owners`, which may only reorder the used owners and replace the tail (the
-    /// owners that no bucket uses yet). The new tail counts as synced, because only a bucket
-    /// created later can use it, and such a bucket has no earlier writes.
+    /// Switches to `owners` without a transition. The leading owners, which some bucket uses, may
+    /// only change their order. The remaining owners may be replaced, and all count as synced. That
+    /// is safe because only a bucket created later can use them, and it has no earlier writes.
     fn reorder(&mut self, owners: Vec<NodeId>, replications: &[BucketReplication]) {
         self.owners = owners;
         let used_owner_count = self.used_owner_count(replications);

@@ -29,9 +29,9 @@ pub enum UnsupportedUpdate {
 
 /// Checks that this release can join the cluster.
 ///
-/// The launcher is the node's first process, and runs the program that was originally installed.
-/// After an upgrade, it starts the newer release. `launcher_release` is the launcher's version, or
-/// `None` if the node still runs the originally installed program.
+/// The originally installed program is always a node's first process. After an upgrade, it acts as
+/// a launcher that starts the newer release. `launcher_release` is the launcher's version, or
+/// `None` if the node runs the originally installed program directly.
 pub fn check(state: &State, launcher_release: Option<&str>) -> Result<(), UnsupportedUpdate> {
     let mut members = state.current_members().map(|(_, member)| member);
     if let Some(outdated_member) = members.find(|member| !release::is_supported(&member.release)) {

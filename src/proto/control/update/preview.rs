@@ -1,5 +1,5 @@
-//! Records the pending release: a release that an admin has checked, to preview the update, but has
-//! not yet rolled out. The record is stored with the admin
+//! Records the pending release. An admin has checked that release to preview the update, but has
+//! not rolled it out yet. The record is stored with the admin
 //! [`operations`](crate::control::operations).
 //!
 //! A pending release is not stored as a paused rollout, because the state holds only one rollout.

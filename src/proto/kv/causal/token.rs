@@ -1,7 +1,7 @@
 //! Encodes the token in the `Ringfort-Context` header. The token carries a causal context (the set
-//! of writes that a client has seen) from the client's read to its next write. It is opaque and
-//! authenticated, because a forged context could claim writes that have not happened yet. When
-//! those writes did happen, they would count as already replaced, and be dropped silently.
+//! of writes that a client has seen) from the client's read to its next write. The token is opaque
+//! and authenticated. A forged context could claim to have seen future writes, which would later be
+//! silently dropped as already replaced.
 //!
 //! ```text
 //! base64url( [version = 1][postcard context][hmac: 16 bytes over the key and the bytes before] )

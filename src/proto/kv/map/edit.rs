@@ -67,10 +67,10 @@ impl Field {
             if let (ItemContent::Total { sum, .. }, Some(total_start)) =
                 (&item.content, item.total_start())
             {
-                // If this write started the total, no other replica has seen the total, so no reset
-                // is needed. Only drop the `AddNote` items that record this write's adds for
-                // deduplication. A later edit in the same patch may start a new total with the same
-                // dot, and those notes would then seem to describe the new total.
+                // If this write started the total, no other replica has seen it, so no reset is
+                // needed. But drop this write's `AddNote` items, which record its adds for
+                // deduplication. If a later edit in this patch starts a new total, it gets the same
+                // dot, and the old notes would seem to describe it.
                 if total_start == write.dot {
                     self.items.retain(|other| {
                         other.dot != write.dot
@@ -337,10 +337,10 @@ impl Field {
         }
     }
 
-    /// Drops the oldest resets, to enforce the limits on their age, their count and the name
-    /// lengths of removed fields. A reset is always retained while its total still exists, because
-    /// the counter's value depends on it. That happens if the total's actor added to the total
-    /// concurrently with the removal.
+    /// Drops the oldest resets, to enforce `RESET_RETENTION_MS`, `RESETS_MAX` and
+    /// `REMOVED_NAMES_BYTES_MAX`. A total survives its removal if its actor added to it
+    /// concurrently. The reset of such a total is never dropped, because it cancels the removed
+    /// part of the sum.
     pub(super) fn drop_old_resets(&mut self, now: Stamp) {
         let mut reset_stamps = Vec::new();
         self.visit_items(&mut |item| {

@@ -316,9 +316,9 @@ impl Field {
             .for_each(|child| child.visit_items(visit));
     }
 
-    /// Builds the causal context (the set of seen writes) to return to a client. It is
-    /// `full_context`, restricted to the actors that wrote a value or a set element in this field
-    /// or its descendants. Actors that only wrote totals are omitted: a counter retains the totals
+    /// Builds the causal context (the set of seen writes) to return to a client. Takes from
+    /// `full_context` only the actors that wrote a value or a set element in this field or its
+    /// descendants. Actors that wrote only totals are omitted, because a counter keeps the totals
     /// of many former actors, which would make the context too long. Returns an empty context if
     /// more than `CONTEXT_ACTORS_MAX` actors remain.
     pub(super) fn client_context(&self, full_context: &Context) -> Context {

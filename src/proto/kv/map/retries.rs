@@ -35,9 +35,9 @@ pub(super) fn request_id(op_id: OpId, request_digest: u64) -> u64 {
     checksum::sha256_u64(&[&op_id.0.to_le_bytes(), &request_digest.to_le_bytes()])
 }
 
-/// Builds a flag that tells a merge whether to reconcile the copies of an operation. The flag is
-/// encoded as a `Context`, so that it fits into [`DedupRecord::client_context`]. Maps do not store
-/// a real context in that field. A non-empty context means "reconcile".
+/// Builds a flag that tells a merge whether to reconcile the copies of a request. The flag is
+/// stored in [`DedupRecord::client_context`], which maps have no other use for. So it is encoded as
+/// a `Context`, and a non-empty context means "reconcile".
 ///
 /// The flag is set only if the cluster's data format level is at least 4. Below that level, a peer
 /// may run release 0.5.0, which does not reconcile copies. All replicas must merge in the same way.
@@ -189,10 +189,9 @@ impl Field {
         excess
     }
 
-    /// Returns the first id from `request_id` upwards that no note uses. An idempotency key can be
-    /// reused after it expires, while notes of the earlier request still exist. If the body is the
-    /// same too, both requests derive the same id. The new request would then wrongly count as a
-    /// copy.
+    /// Returns the first id from `request_id` upwards that no note uses. A new request can derive
+    /// the same id as an old one, by reusing its expired idempotency key with the same body. If the
+    /// old request's notes still exist, the new request would wrongly count as a copy.
     pub(super) fn unused_request_id(&self, mut request_id: u64) -> u64 {
         while self
             .items

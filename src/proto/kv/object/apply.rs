@@ -213,8 +213,8 @@ pub fn remint(
     )
 }
 
-/// Whether [`remint`] may be used for an operation that was already applied, with the dot
-/// `first_dot`.
+/// Whether an already applied operation may be reissued with [`remint`]. `first_dot` is the dot
+/// that the operation got when it was applied.
 /// - An operation with an idempotency key must not be reminted. It may have been acknowledged long
 ///   ago, and a remint could then overwrite a write that followed the acknowledgement.
 /// - Any other duplicate is a write that was forwarded twice, and is only seconds old. It counts as
@@ -292,10 +292,11 @@ fn would_evict_recent_key(old: &Object, dedup_clock: DedupClock) -> bool {
             >= KEYED_OPS_MAX
 }
 
-/// The old siblings that survive the write, because the writer has not read them. Siblings survive
-/// only in a bucket of kind `siblings`. If two replicas applied the same earlier write, its value
-/// has two dots, and counts as read if `read_context` covers either dot. Tombstones and expired
-/// values also survive until a writer has read them.
+/// The old siblings that survive the write, because the writer has not read them. This includes
+/// unread tombstones and expired values. Siblings survive only in a bucket of kind `siblings`.
+///
+/// A value has two dots if two replicas applied its write. It counts as read if `read_context`
+/// covers either dot.
 fn surviving_siblings(old: &Object, kind: Kind, read_context: &Context) -> Vec<Sibling> {
     match kind {
         Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
@@ -341,10 +342,10 @@ pub fn new_sibling(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibl
     }
 }
 
-/// The context to return to the writer. If the writer has seen every remaining sibling, this is
-/// `full_context`. If some siblings are unseen, the result must not cover them, or the writer's
-/// next write would replace them. The result is then the version vector of `read_context`, plus the
-/// dots of the seen siblings, including the new one.
+/// The context to return to the writer, for use in its next write. If the writer has seen every
+/// sibling, this is `full_context`. Otherwise it is the version vector of `read_context` plus the
+/// dots of the seen siblings, including the new one. The unseen siblings are left out, so that the
+/// next write does not replace them.
 fn context_for_client(
     siblings: &[Sibling],
     full_context: &Context,

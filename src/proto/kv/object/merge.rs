@@ -152,8 +152,8 @@ pub(super) fn has_random_id(record: &DedupRecord) -> bool {
 }
 
 /// Keeps only the latest `limit` operations among those that `is_selected` matches. The records of
-/// all copies of an operation are dropped together. If only one record remained, `is_replaced`
-/// would wrongly conclude that the other copies were replaced on a different replica.
+/// all copies of an operation are dropped together. `is_replaced` relies on this: if one copy has a
+/// record and another has none, it concludes that a client overwrote the value.
 pub(super) fn retain_latest(
     dedup_records: &mut Vec<DedupRecord>,
     is_selected: fn(&DedupRecord) -> bool,

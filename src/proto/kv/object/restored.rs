@@ -1,6 +1,6 @@
-//! Builds a key's object directly from a backup, for states that a single write cannot create.
-//! Merges produce such states, for example several concurrent values. The size limits of a write do
-//! not apply here.
+//! Builds a key's stored state (its object) directly from a backup, without applying writes. This
+//! can restore states that no single write creates, such as several concurrent values. The size
+//! limits of a write do not apply.
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context, Dot};

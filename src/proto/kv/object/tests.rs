@@ -533,8 +533,8 @@ fn operations_from_before_a_restart_are_deduplicated_but_do_not_block_new_writes
         apply(Some(&object), &keyed_update(7), long_after_restart),
         ApplyOutcome::Applied { .. }
     );
-    // By this clock, the records expire further in the future than their maximum lifetime allows.
-    // They must come from a clock that was far ahead, so they count as expired.
+    // This clock was set back, so the records appear to have more than their maximum lifetime left.
+    // Such records count as expired.
     let clock_set_back = NewVersion {
         dedup_clock: dedup_clock_at(5),
         ..new_version(1, 65)

@@ -6,10 +6,10 @@
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEERS_MAX;
 
-/// The average time between sampled reads on a busy node. So 500 reads a second contact all owners.
+/// The average time between sampled reads on a busy node, which gives 500 samples a second.
 const SAMPLE_INTERVAL_MS: u64 = 2;
-/// Time is divided into windows of this length. The sample is taken from the first reads of each
-/// window, so that their messages can be sent in one batch.
+/// Time is divided into windows of this length. Only the first reads of each window are sampled.
+/// They are close together in time, so their messages can be batched.
 const SAMPLE_WINDOW_MS: u64 = 40;
 /// After an idle period, this many consecutive reads may contact all owners.
 const BURST_READS_MAX: u64 = 100;

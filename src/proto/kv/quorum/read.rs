@@ -4,15 +4,16 @@
 //!    other owners. A digest is the causal context of an owner's copy: the set of writes that the
 //!    copy has seen.
 //! 2. If the digests differ, the read fetches the differing objects and merges them.
-//! 3. The read answers the client once R owners have responded and the value is *settled*. Only
-//!    owners that have finished copying the key's partition count towards R. A value is settled if
-//!    no later read can miss it. An unsettled value is first written back to the owners that lack
-//!    it. If the write-back times out, the read fails.
+//! 3. The read answers the client once R owners have responded and the value is *settled*, which
+//!    means that no later read can miss it. An unsettled value is first written back to the owners
+//!    that lack it. If the write-back times out, the read fails.
 //!
-//! A value is settled when W owners hold it, just like an acknowledged write. While the key moves
-//! to new owners, the old and the new owners each have a quorum rule, and W owners of each rule
-//! must hold the value. Every later read then contacts at least one holder, and so does every new
-//! owner that copies the key. So a value that was read once cannot vanish.
+//! A value is settled when W owners hold it, just like an acknowledged write. Every later read
+//! reaches at least one holder, so a value that was read once cannot vanish.
+//!
+//! While the key moves, the old and the new owners each have a quorum rule, and W of each must hold
+//! the value. A new owner that copies the key then reaches a holder too. It counts towards R only
+//! after it has finished copying the key's partition.
 //!
 //! If R is less than W, a value counts as settled with only R holders. That keeps reads cheap, but
 //! an unacknowledged value may then vanish after it was read.

@@ -3,11 +3,11 @@
 //! key moves to new owners, the old and the new owners each have a rule.) For each owner that
 //! misses the write, it stores a *hint*: a reminder to repair that owner later.
 //!
-//! In a last-write-wins (`lww`) bucket, each owner reports which version won its merge. The winner
-//! may be an earlier, acknowledged write whose timestamp came from a clock that was ahead. The new
-//! write must beat that winner before the client gets `ok`. So the coordinator *remints* the write:
-//! it waits for the reports of a quorum, and creates a new version with a timestamp above all of
-//! them.
+//! In a last-write-wins (`lww`) bucket, each owner reports which version won its merge. The new
+//! write may lose to an earlier, acknowledged write whose timestamp came from a clock that was
+//! ahead. The client must not get `ok` in that state. So the coordinator waits for a quorum of
+//! reports, and then *remints* the write: it creates a new version with a timestamp above all
+//! reported ones.
 //!
 //! One remint is enough, however many clients write the key. Every earlier acknowledged write is on
 //! at least one owner of that quorum, so the reminted version beats it. Any version that beats the
@@ -42,17 +42,18 @@ const HINT_AFTER_MS: u64 = 1_000;
 /// sends the newer configuration. So this time must be longer than a leader election.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
-/// The quorum read that precedes an `lww` write that several owners may apply: a forwarded write,
-/// or a write with an idempotency key.
+/// A quorum read that runs before an `lww` write if several owners may apply that write. This is
+/// the case for a forwarded write, and for a write with an idempotency key.
 ///
 /// Each owner that applies such a write creates its own *copy*. One copy may be acknowledged while
 /// another copy is delayed. The delayed copy must not replace writes that follow the
 /// acknowledgement.
 ///
 /// So an owner creates a copy only if this read found no other copy. A quorum read sees every write
-/// that was acknowledged before the read began. Hence no copy had been acknowledged at
-/// `started_at_ms`, and that time is safe as the new copy's timestamp. The timestamp is raised just
-/// enough to beat the version that the read found. The copy is never reminted.
+/// that was acknowledged before the read began. Hence any acknowledgement comes after
+/// `started_at_ms`, and so does every write that follows the acknowledgement. The new copy
+/// therefore takes `started_at_ms` as its timestamp, raised just enough to beat the version that
+/// the read found. The copy is never reminted.
 #[derive(Debug, Clone, Copy)]
 pub struct PreWriteRead {
     /// When the read began, by the wall clock that the cluster's nodes share.
@@ -387,7 +388,8 @@ impl Write {
     }
 
     /// Discards this node's acknowledgement, so that the write waits for another journal sync. Call
-    /// this after adding a change log entry for the write, because that entry must be durable too.
+    /// this after recording the write in the bucket's change log, because that log entry must be
+    /// durable too.
     pub fn discard_local_ack(&mut self) {
         let local_node = self.local_node;
         self.holders.retain(|owner| *owner != local_node);

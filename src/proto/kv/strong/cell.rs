@@ -171,16 +171,17 @@ pub fn value_to_object(value: Sibling) -> Object {
     }
 }
 
-/// The causal context (set of seen writes) that a watch compares to detect a change of the key. A
-/// watch is a client's subscription to changes. `None` if the key was never written.
+/// Returns a causal context (set of seen writes) that changes when the key is written. A watch (a
+/// client's subscription) compares these contexts to detect changes. `None` if the key was never
+/// written.
 ///
 /// For a value, the context is the same as from [`value_to_object`]. So a new promise or a failed
 /// conditional write is not reported as a change. For a deletion, the context holds the deletion's
 /// dot, which distinguishes it from earlier deletions.
 pub fn watch_context(object: &Object) -> Option<Context> {
-    // If the cell has no value, its last deduplication record is that of the deletion. Removing
-    // logged versions from the outbox adds no record. So the context stays the same, and a watch
-    // does not report the deletion twice.
+    // If the cell has no value, its last deduplication record is that of the deletion. That record
+    // stays last when the outbox is trimmed later, because a trim adds no record. So a watch does
+    // not report the deletion twice.
     value(object)
         .map(|value| value.dot)
         .or(object.dedup_records.last().map(|record| record.dot))

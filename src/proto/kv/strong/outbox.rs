@@ -2,10 +2,10 @@
 //! may not be in the change log yet. *Sinks* deliver the change log to external systems
 //! (`docs/internals/adr/0040-queues-and-outboxes.md`).
 //!
-//! The outbox is part of the key's *cell*, the state that the replicas agree on through Paxos. The
-//! two simpler designs would not work. If a replica logged a version on accepting it, sinks could
-//! deliver writes that Paxos never chooses. If the version were only logged after the client's
-//! response, a crash could lose it.
+//! The outbox is part of the key's *cell*, the state that the replicas agree on through Paxos.
+//! Logging a version directly would be unsafe. If a replica logged it on accepting it, sinks could
+//! deliver writes that Paxos never chooses. If the version were logged only after Paxos chose it, a
+//! crash in between would lose the log entry.
 //!
 //! 1. A write appends its version to the outbox, if the proposer knows of a sink on the bucket.
 //! 2. When Paxos has chosen the write, the writing node answers the client, logs the version, and
@@ -87,8 +87,8 @@ impl Outbox {
         })
     }
 
-    /// Whether the outbox has no room. The size limit ensures that the cell still fits into one
-    /// journal record after one more version of any size.
+    /// Whether the outbox has reached its limit on versions or bytes. Until then, the cell can take
+    /// one more version of any size and still fit into one journal record.
     pub(crate) fn is_full(&self) -> bool {
         let total_bytes: usize = self
             .0
@@ -99,9 +99,9 @@ impl Outbox {
         self.0.len() >= VERSIONS_MAX || total_bytes > VALUE_BYTES_MAX
     }
 
-    /// Removes the logged versions, unless the bucket has gained a sink since they were logged.
-    /// Such a sink may not receive the earlier log entries. `newest_sink` is the newest sink that
-    /// the proposer knows now.
+    /// Removes the versions that `trim` lists as logged. Keeps them if the bucket has gained a sink
+    /// since they were logged, because that sink may not receive older log entries. `newest_sink`
+    /// is the newest sink that the proposer knows now.
     pub(crate) fn trim(&mut self, trim: &Trim, newest_sink: Option<SinkId>) {
         if trim.newest_sink >= newest_sink {
             self.0.retain(|version| {

@@ -1,6 +1,6 @@
 //! Verifies the on-disk data of one partition, bypassing all caches. It checks the tables of the
-//! LSM tree, and the chunks to which they point. A chunk is a large object that is stored in a
-//! separate file.
+//! LSM tree, and the chunks to which they point. Chunks are large objects that are stored outside
+//! the tree, in append-only files.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -35,8 +35,8 @@ const EMPTYING_GARBAGE_DIVISOR: u64 = 4;
 /// tree's garbage exceeds both this limit and a tenth of the tree's size.
 const TREE_GARBAGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
-/// The free disk space and the reserve that should stay free, in bytes. They limit how much a step
-/// copies.
+/// The free disk space, and how much of it should stay free (the reserve). These two amounts limit
+/// how much a collection copies.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSpace {
     pub free_bytes: u64,
@@ -54,7 +54,7 @@ pub struct GarbageCollection {
     phase: Phase,
     /// Whether some work was skipped for lack of disk space.
     is_incomplete: bool,
-    /// The error of a damaged chunk that could not be moved.
+    /// The error from the last corrupt object that could not be moved.
     damage_error: Option<IndexError>,
 }
 

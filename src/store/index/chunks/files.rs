@@ -35,8 +35,8 @@ const POINTER_TAG: u8 = 0xb1;
 /// The size at which a new file is started. Files are kept small, because garbage collection needs
 /// free space to copy a file's live objects before it can delete the file.
 const FILE_ROTATION_BYTES: u64 = 32 * 1024 * 1024;
-/// If more files than this are unsynced, the index requests a flush, which syncs them. The limit
-/// exists because each unsynced file holds a file descriptor.
+/// Limits the number of unsynced files, because each holds a file descriptor. Above this limit, the
+/// index requests a flush, which syncs them.
 const UNSYNCED_FILES_MAX: usize = 8;
 /// Writeback is started each time this many bytes have been appended, so that the next fsync has
 /// little to do.

@@ -3,8 +3,8 @@
 //! file.
 //!
 //! After a sync, the writer first publishes the sequence number of the last durable record. It then
-//! notifies the store's commit listener, and sends the acks last. This order ensures that an acked
-//! write is always readable.
+//! notifies the store's commit listener, and sends the acks last. Reads see only the records up to
+//! the published number, so this order ensures that an acked write is always readable.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
@@ -27,8 +27,8 @@ use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::alarm::detect::sync_bucket;
 
 /// The longest time that the writer delays a group to gather more records. A larger group amortizes
-/// the sync. In a measurement with 20 or more records per group, the sync cost less per record than
-/// handling the record's request did.
+/// the sync. In a measurement, 20 records per group were enough to make each record's share of the
+/// sync cheaper than handling its request.
 const GATHER_DELAY_MAX: Duration = Duration::from_micros(1500);
 
 /// At or above this write rate, new segments are zeroed in larger pieces ([`FillMethod::Folios`]).

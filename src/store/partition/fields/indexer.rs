@@ -154,8 +154,9 @@ impl Indexer {
         self.dir.as_deref().map_or(Ok(()), remove_tree)
     }
 
-    /// If `result` is an error, discards the tree and schedules a rebuild. The error is not
-    /// returned, because a failure of the field indexes must not stop the main index.
+    /// If `result` is an error, discards the tree and schedules a rebuild. That error is not
+    /// returned, because a failure of the field indexes must not stop the main index. The call
+    /// fails only if the tree cannot be removed.
     fn discard_on_error(&mut self, result: Result<(), IndexError>) -> Result<(), IndexError> {
         let Err(error) = result else { return Ok(()) };
         tracing::warn!(%error, "the indexes on fields cannot be written; they are built again");
@@ -333,9 +334,10 @@ impl Indexer {
         if has_disk_space { self.retry_at } else { None }
     }
 
-    /// Runs one bounded step. In order of priority, a step rechecks the keys that the scrub (the
-    /// daily data check) suspects of missing a row, replaces a damaged tree, applies a new
-    /// configuration, retries failed work, builds an index, or sweeps.
+    /// Runs one bounded step. The first priority is to recheck the keys for which the scrub (the
+    /// daily data check) found a row missing. The other tasks, in order, are: replace a damaged
+    /// tree, apply a new configuration, retry failed work, build an index, and delete the rows of
+    /// removed indexes.
     pub(crate) fn step(&mut self, main_index: &impl Index) -> Result<(), IndexError> {
         let keys_to_recheck = std::mem::take(&mut *self.shared.keys_to_recheck.lock());
         if !keys_to_recheck.is_empty() {

@@ -3,8 +3,9 @@
 //! partition has two sections (key ranges): one for deleted objects and one for expiring objects.
 //!
 //! The due index is a separate LSM tree, created when the first row is written. The main index must
-//! not wait for this tree's flushes. To survive a crash, unflushed rows are therefore saved in the
-//! file `summaries`, together with the partition summaries (Merkle trees).
+//! not wait for this tree's flushes, so some rows may be unflushed at a checkpoint. To survive a
+//! crash, those rows are saved in the file `summaries`, together with the partition summaries
+//! (Merkle trees).
 //!
 //! ```text
 //! key   = partition u8 · section u8 · Unix seconds u64 big-endian · index key without partition
@@ -334,10 +335,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(rows?)
     }
 
-    /// Returns the newest durable version of the object that `row` refers to, or `None` if that
-    /// version does not match the row. The main index may still hold an older version. If that
-    /// version does not match either, the row is stale and is deleted. A stale row can remain after
-    /// the disk has lost the object.
+    /// Returns the newest durable version of the object that `row` refers to. Returns `None` if
+    /// that version is absent, or has a different section or due time.
+    ///
+    /// In that case the row may be stale, for example because the disk has lost the object. The row
+    /// is then deleted, unless it matches an older version that the main index still holds.
     pub fn due_object(&self, row: &DueRow) -> Result<Option<Arc<Object>>, StoreError> {
         let matches_row = |eligibility: Option<PurgeEligibility>| {
             eligibility.is_some_and(|eligibility| DueRow::new(&row.key, eligibility) == *row)

@@ -131,8 +131,8 @@ impl Summaries {
         missing
     }
 
-    /// Removes deleted buckets from a partition's summary. A crash during a bucket's deletion can
-    /// leave nonzero totals for that bucket.
+    /// Removes deleted buckets from a partition's summary. Deleting their keys is not enough: after
+    /// a crash during the deletion, the summary can still have nonzero totals for them.
     pub(crate) fn forget_buckets(
         &self,
         partition: PartitionId,

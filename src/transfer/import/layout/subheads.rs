@@ -85,9 +85,9 @@ impl Subheadings {
             )));
         }
 
-        // Count a row as units only if it has both a label such as `unit` and several words in
-        // numeric columns. The label alone could be a key in a table of settings. The words alone
-        // could be data, such as "offline" in place of a reading.
+        // A row of units must have both a label such as `unit` and several words in numeric
+        // columns. Either sign alone could be data: `unit` could be a key in a table of settings,
+        // and a word such as "offline" could replace a reading.
         let is_units_row = UNIT_LABELS.contains(&first_subheading.field(0).to_lowercase().as_str())
             && count_text_fields(first_subheading) > 2;
         let has_no_key = |row: &SampleRow| matches!(row.field(0), "" | "[0]");

@@ -276,8 +276,9 @@ impl Provider {
     /// Returns the provider's URL at which the browser signs in.
     pub(super) fn sign_in_url(&self, flow: &SignOnFlow) -> Result<String, ProviderFailure> {
         // Some providers return the groups claim only if a scope of the same name is requested.
-        // Others refuse unknown scopes. So unless `oidc_request_scopes` is set, request only the
-        // scopes that the provider lists as supported.
+        // Others refuse unknown scopes. So the default scopes are requested only if the provider
+        // lists them as supported. Configured scopes (`oauth_scopes`) replace the defaults, and are
+        // always requested.
         let is_supported_scope = |name: &&str| {
             self.metadata
                 .scopes_supported()

@@ -63,10 +63,10 @@ impl Shares {
 
     /// Returns how many more owners each zone may add to `owners` in a list of length `list_len`.
     ///
-    /// Only the maximums from `zone_bounds` are applied, because they imply the minimums. When
-    /// positions are filled one at a time, the zones fill evenly. When three positions are filled
-    /// at once from two zones, each zone gets at most two owners, so the other zone gets at least
-    /// one.
+    /// Only the maximums from `zone_bounds` need enforcing. If positions are filled one at a time,
+    /// the maximum rises only after every zone has reached it or run out of nodes. So each zone
+    /// meets its minimum. The same holds if three positions are filled at once from two zones:
+    /// neither zone may have more than two owners, so each gets at least one.
     pub(super) fn capacity_by_zone(&self, list_len: usize, owners: &[usize]) -> Vec<usize> {
         let owners_in_zone = |zone| {
             owners

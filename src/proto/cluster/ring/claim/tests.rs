@@ -263,8 +263,8 @@ proptest! {
             nodes.values().filter(|node| node.weight > 0).map(|node| node.zone.clone()).collect::<BTreeSet<_>>().len()
         };
         let weighted_node_count = nodes_before_join.values().filter(|node| node.weight > 0).count();
-        // Skip the cases with too few nodes or zones. In those cases, the join can change the limit
-        // on owners per zone, which forces more moves.
+        // Check only clusters with enough nodes and zones. With fewer, the join can change the
+        // limit on owners per zone, which forces more moves.
         if weighted_node_count >= 3 && (zone_count(&nodes_after_join) == zone_count(&nodes_before_join) || zone_count(&nodes_before_join) >= 3) && zone_count(&nodes_after_join) != 2 {
             prop_assert!(moves_on_join <= joiner_share + joiner_share / 4 + 4, "{} got {} and {} moved", 99, joiner_share, moves_on_join);
             let lists_after_leave = claim_from_previous(&nodes_before_join, &lists_after_join);

@@ -64,8 +64,8 @@ struct Node {
     /// The newest control state that the node has adopted, as an index into `World::control_log`.
     log_index: usize,
     stored_writes: WritesByBucket,
-    /// The nodes (sources) whose data this node has merged. The key is a pair of owner list ids:
-    /// the list in which this node is to become synced, and the list of the sources.
+    /// The sources (other owners) whose data this node has merged. The key is a pair of owner list
+    /// ids: the list in which this node is to become synced, and the list that the sources are in.
     merged_sources: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
     /// The ids of the owner lists in which the node is synced, that is, holds all acked writes.
     synced_list_ids: BTreeSet<u64>,
@@ -371,10 +371,11 @@ impl World {
         if !is_refilling {
             merged_sources.insert(node);
         }
-        // End a refill once all other owners are merged, as an operator could. Otherwise a bucket
-        // with W = 1 would block it forever, because the wiped node might have held the only copy
-        // of an acked write. No write is really lost: `maybe_wipe` never wipes an owner of such a
-        // bucket, so the bucket was created after the wipe.
+        // Also end a refill once all other owners are merged, like an operator who accepts data
+        // loss. Without this, a bucket with W = 1 would block the refill forever, because the wiped
+        // node might have held the only copy of an acked write. In this test no write is lost.
+        // `maybe_wipe` never wipes an owner of such a bucket, so the bucket must be newer than the
+        // wipe.
         let ControlState { layout, buckets } = &self.control_log[log_index];
         let mut all_owners = buckets.iter().flat_map(|replication| {
             layout

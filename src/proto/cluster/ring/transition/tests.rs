@@ -476,8 +476,8 @@ fn a_plan_during_a_change_of_quorum_sizes_keeps_the_sizes_of_each_list() {
     report_synced(&mut layout, &[1, 2, 3], &[bucket]);
     report_adopted(&mut layout, &[1, 2, 3], &[bucket]);
     assert_eq!(phase(&layout), "Rest");
-    // The bucket still records its previous N, R and W. But the partition's transition has ended,
-    // so its current list must keep using the new values.
+    // The partition's transition has ended, although the bucket still records its previous N, R and
+    // W. After a new plan, the current list must keep using the new values.
     layout
         .commit_plan(plan_with_owners(&layout, &[1, 2, 4]), &[bucket])
         .unwrap();
