@@ -141,15 +141,19 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
         };
 
         if let Some(body) = response.extensions_mut().remove::<ServedBody>() {
-            return Box::pin(served::respond(
+            let is_read = parts.method.is_safe();
+            let result = Box::pin(served::respond(
                 node,
                 caller,
                 parts,
                 body,
                 response.headers(),
             ))
-            .await
-            .into_response();
+            .await;
+            return match result {
+                Err(problem) if !is_read => served::after_handler_ran(problem).into_response(),
+                result => result.into_response(),
+            };
         }
 
         // On all ports but the web port, the app shares its origin with the admin console. A script

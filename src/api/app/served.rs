@@ -73,6 +73,20 @@ pub(super) async fn respond(
     Ok(response)
 }
 
+/// Adapts an error of [`respond`] to a request that may write. The app's handler has already run,
+/// so the error must not tell the client that nothing was changed.
+pub(super) fn after_handler_ran(problem: Problem) -> Problem {
+    let detail = format!(
+        "the app has handled the request, but its stream or file cannot be sent: {}",
+        problem.code
+    );
+    Problem {
+        detail,
+        outcome: Some("unknown"),
+        ..problem
+    }
+}
+
 async fn stream_changes(
     node: Node,
     caller: Caller,

@@ -2,6 +2,7 @@
 
 use ringfort::cli::client::NodeResponse;
 
+use crate::support::apps::start_app;
 use crate::support::console::{Browser, until_it_says};
 use crate::support::http::get;
 use crate::support::metrics::metric;
@@ -270,4 +271,16 @@ async fn a_visitor_who_stops_reading_gets_resets_instead_of_holding_memory() {
         Box::pin(async { until_it_says(stream, &mut String::new(), "event: reset").await })
     });
     futures_util::future::select_all(resets).await;
+}
+
+#[tokio::test]
+async fn a_post_whose_file_cannot_be_sent_is_not_reported_as_failed() {
+    let setup = r#"buckets.plans = { kind = "file" }"#;
+    let code = r#"export default { fetch: (request, ctx) => ctx.file("plans", "missing") }"#;
+    let (_vendor, _node, owner) = start_app(setup, code).await;
+
+    let reply = call(&owner, "POST", "/app/plan", &[], "").await;
+
+    assert_eq!(reply.status, 404, "{reply:?}");
+    assert_eq!(reply.json()["outcome"], "unknown");
 }
