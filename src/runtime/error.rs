@@ -271,6 +271,11 @@ pub enum NodeError {
     /// An import failed at this line of its input.
     #[error("line {line}: {source}; the rows before it are stored; repeat the import to continue")]
     ImportInterrupted { line: u64, source: Box<NodeError> },
+    /// An import has stored all its rows, but could not record the file's columns.
+    #[error(
+        "all rows are stored, but their columns are not recorded; repeat the import. The cause: {0}"
+    )]
+    ImportUnfinished(Box<NodeError>),
     #[error("the new configuration is not used: {0}; the old one stays in use")]
     BadConfig(String),
     #[error("{operation}: {source}; nothing was changed")]

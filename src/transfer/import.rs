@@ -430,6 +430,7 @@ impl Import {
         });
         let report = second_pass.await?;
 
+        let unfinished = |error| NodeError::ImportUnfinished(Box::new(error));
         if let Some(column_changes) = &report.columns {
             imports
                 .control
@@ -438,7 +439,8 @@ impl Import {
                     AuditAction::ChangeColumns.on_resource(ResourceKind::Bucket, &bucket_name),
                     format!("changes the columns of bucket `{bucket_name}`: {column_changes}"),
                 )
-                .await?;
+                .await
+                .map_err(unfinished)?;
         }
         if let Some(columns) = merged_columns
             && report.stored + report.unchanged > 0
@@ -452,7 +454,8 @@ impl Import {
                         columns,
                     },
                 )
-                .await?;
+                .await
+                .map_err(unfinished)?;
         }
         Ok(report)
     }
