@@ -518,8 +518,11 @@ impl LastSeen {
         visit: &mut dyn FnMut(&file::ContactPage) -> io::Result<()>,
     ) -> io::Result<()> {
         let fleet_keys = self.table.lock().fleet_keys();
+
+        // Without contact to a leader, this node's control state may lack fleets that still exist.
+        let is_state_current = self.control.contact_age_if_stale().is_none();
         for fleet_key in fleet_keys {
-            if self.is_fleet_removed(&fleet_key) {
+            if is_state_current && self.is_fleet_removed(&fleet_key) {
                 // Bind the rows, so that they are freed after the lock is released.
                 let _removed_rows = self.table.lock().remove_fleet(&fleet_key);
                 continue;
