@@ -276,11 +276,11 @@ async fn a_visitor_who_stops_reading_gets_resets_instead_of_holding_memory() {
 #[tokio::test]
 async fn a_post_whose_file_cannot_be_sent_is_not_reported_as_failed() {
     let setup = r#"buckets.plans = { kind = "file" }"#;
-    let code = r#"export default { fetch: (request, ctx) => ctx.file("plans", "missing") }"#;
+    // The key is too long, which the node notices only after the handler has returned.
+    let code = r#"export default { fetch: (request, ctx) => ctx.file("plans", "k".repeat(1100)) }"#;
     let (_vendor, _node, owner) = start_app(setup, code).await;
 
     let reply = call(&owner, "POST", "/app/plan", &[], "").await;
 
-    assert_eq!(reply.status, 404, "{reply:?}");
-    assert_eq!(reply.json()["outcome"], "unknown");
+    assert_eq!(reply.json()["outcome"], "unknown", "{reply:?}");
 }

@@ -183,10 +183,10 @@ async fn a_program_that_fails_hangs_or_answers_late_gets_each_fence_once() {
         Signal::TERM,
     )
     .unwrap();
-    eventually("the node begins to stop", async || {
-        client.get_bytes("/readyz").await.err()
-    })
-    .await;
+    assert_eq!(
+        node.wait_until(Instant::now() + Duration::from_secs(1)),
+        None
+    );
     called.answer(200, &"€".repeat(9000)).await;
     node.wait();
     let node = Node::start(&node.data).await;

@@ -71,6 +71,17 @@ async fn a_rollback_does_not_wait_for_a_machine_that_is_down() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_that_cannot_reach_the_control_group_fails_its_probation() {
     let site = Site::start(&[]).await;
+    // `/readyz` would notice the cut lane by itself, but reports only the drain of a drained node.
+    let drain = call(
+        &site.nodes[0].owner(),
+        "POST",
+        "/v1/members/1/drain",
+        &[],
+        r#"{"for":"1h"}"#,
+    )
+    .await;
+    assert!(drain.status < 300, "{drain:?}");
+
     let cuts = site.dir.path().join("cuts");
     fs::write(&cuts, "control").unwrap();
     let cut_control_lane = format!("export RINGFORT_TEST_CUT_FILE={}", cuts.display());
@@ -81,7 +92,7 @@ async fn a_release_that_cannot_reach_the_control_group_fails_its_probation() {
 
     let view = ends(&site.nodes[1], &["stopped"]).await;
     assert!(view.to_string().contains("control group"), "{view}");
-    site.until_they_run(&[0, 1, 2], OWN).await;
+    assert_eq!(ends(&site.nodes[0], &["stopped"]).await["release"], OWN);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
