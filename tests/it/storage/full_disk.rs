@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::support::disk::{RESERVE, SmallDisk, has_alarm};
 use crate::support::timing::poll_fast;
 use crate::support::wire::{self, Readings, Wire};
-use crate::support::{Ask, BINARY, Node, call, copies, damage, eventually, timing};
+use crate::support::{Ask, BINARY, Node, call, copies, damage, eventually, faults, timing};
 
 /// Writers that go on whatever they are told, until asked to stop; they return what was acked.
 async fn write_on(
@@ -204,10 +204,8 @@ async fn a_retry_of_what_is_stored_is_answered_on_a_full_disk_and_an_import_says
 
 /// As a copy-on-write file system without a block left: whoever writes into a segment or superblock
 /// finds no room.
-const NO_BLOCKS: [&str; 7] = [
+const NO_BLOCKS: [&str; 5] = [
     "-f",
-    "-o",
-    "/dev/null",
     "-e",
     "trace=pwrite64",
     "-e",
@@ -408,9 +406,11 @@ mod root {
         call(&node.owner(), "PUT", "/v1/buckets/b", &[], "{}").await;
         assert_eq!(put(&node, "a").await.status, 200);
         let worker = node.status().await["worker_pid"].to_string();
-        let mut strace = Command::new("strace")
+        let trace = dir.path().join("trace");
+        let strace = Command::new("strace")
             .args(NO_BLOCKS)
-            .args(["-p", &worker])
+            .args(["-p", &worker, "-o"])
+            .arg(&trace)
             .spawn()
             .unwrap();
         let refused = poll_fast("a write finds no room", async || {
@@ -428,12 +428,8 @@ mod root {
                 .text(),
             "x"
         );
-        kill_process(
-            Pid::from_raw(i32::try_from(strace.id()).unwrap()).unwrap(),
-            Signal::TERM,
-        )
-        .unwrap();
-        strace.wait().unwrap();
+        let worker_pid = Pid::from_raw(worker.parse().unwrap()).unwrap();
+        faults::detach_strace(strace, &trace, worker_pid).await;
         eventually("writes are taken again", async || {
             (put(&node, "b").await.status == 200).then_some(())
         })
@@ -446,7 +442,7 @@ mod root {
         );
         node.kill();
 
-        let in_front: Vec<&str> = ["strace"].into_iter().chain(NO_BLOCKS).collect();
+        let in_front: Vec<&str> = [&["strace", "-o", "/dev/null"][..], &NO_BLOCKS].concat();
         node = Node::start_with(&data, &in_front, &[]).await;
         assert_eq!(
             call(&node.owner(), "GET", "/v1/kv/b/b", &[], "")

@@ -1,11 +1,12 @@
 //! Injects faults into running nodes: failing or slow syncs, kills and network splits.
 
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use ringfort::cli::client::{Client, Connection};
 use ringfort::net::client::full_body;
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -116,6 +117,22 @@ pub async fn await_strace(worker: Pid) {
             .then_some(())
     })
     .await;
+}
+
+/// Ends a strace that injects errors and writes its output to `trace`. A system call during which
+/// strace detaches fails with `ENOSYS`, not with the injected error. So the worker is stopped first.
+pub async fn detach_strace(mut strace: Child, trace: &Path, worker: Pid) {
+    kill_process(worker, Signal::STOP).unwrap();
+    eventually("every thread has stopped", async || {
+        let output = std::fs::read_to_string(trace).unwrap();
+        let threads = std::fs::read_dir(format!("/proc/{}/task", worker.as_raw_nonzero())).unwrap();
+        (output.matches("stopped by SIGSTOP").count() >= threads.count()).then_some(())
+    })
+    .await;
+
+    kill_process(Pid::from_child(&strace), Signal::TERM).unwrap();
+    strace.wait().unwrap();
+    kill_process(worker, Signal::CONT).unwrap();
 }
 
 /// The cuts that leave a node alone.
