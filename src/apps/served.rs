@@ -31,6 +31,11 @@ pub enum ServedBody {
     },
 }
 
+/// Marks the response of a handler that may have written, which even a `GET` handler can do. An
+/// error that replaces such a response must not tell the client that nothing was changed.
+#[derive(Debug, Clone, Copy)]
+pub struct MayHaveWritten;
+
 /// Replaces the `ringfort-serve` header with a [`ServedBody`] extension. Returns `None` if the
 /// header is malformed, or if the manifest does not allow this kind of body for the bucket.
 pub(crate) fn resolve_serve_header(

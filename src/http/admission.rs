@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use crate::problem::Problem;
 use crate::route::Route;
+use ringfort_apps::served::MayHaveWritten;
 use ringfort_base::limits::SMALL_BODY_BYTES_MAX;
 use ringfort_base::time;
 use ringfort_node::Node;
@@ -193,7 +194,8 @@ pub(super) fn charge_response_to_share(
         return response;
     };
 
-    let permit = if route.method == "GET" {
+    let is_read = route.method == "GET" && response.extensions().get::<MayHaveWritten>().is_none();
+    let permit = if is_read {
         share.take(Pool::Responses, body_bytes)
     } else {
         Ok(share.overdraw(Pool::Responses, body_bytes))

@@ -16,6 +16,7 @@ use crate::admission::download::FileBodyMarker;
 use crate::connection::OpenRequest;
 use crate::connections::ConnectionTable;
 use crate::problem::Problem;
+use ringfort_apps::served::MayHaveWritten;
 use ringfort_base::limits::{H1_CHUNK_BYTES, H2_CHUNK_BYTES, SMALL_BODY_BYTES_MAX};
 use ringfort_runtime::error::NodeError;
 
@@ -70,6 +71,7 @@ pub async fn wrap_response(
         share_charge = response.extensions_mut().remove::<ResponseCharge>();
         memory_permit = Box::pin(connections.reserve_response_memory(body_bytes)).await;
         if memory_permit.is_none() {
+            let is_read = is_read && response.extensions().get::<MayHaveWritten>().is_none();
             response = out_of_memory_problem(is_read).into_response();
         }
     }

@@ -13,7 +13,7 @@ use crate::refusal::not_found;
 use crate::value;
 use ringfort_apps::call::{CallError, DEVICE_BAN_DURATION};
 use ringfort_apps::content_coding::{self, CodingError};
-use ringfort_apps::served::ServedBody;
+use ringfort_apps::served::{MayHaveWritten, ServedBody};
 use ringfort_http::path::APP_PREFIX;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::AccessedData;
@@ -141,7 +141,8 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
         };
 
         if let Some(body) = response.extensions_mut().remove::<ServedBody>() {
-            let is_read = parts.method.is_safe();
+            let is_read =
+                parts.method.is_safe() && response.extensions().get::<MayHaveWritten>().is_none();
             let result = Box::pin(served::respond(
                 node,
                 caller,

@@ -494,7 +494,13 @@ impl Process {
         match response.and_then(|response| {
             served::resolve_serve_header(response, &self.version.package.manifest)
         }) {
-            Some(response) => self.finish_call(call_number, Ok(response)),
+            Some(mut response) => {
+                let open_call = self.open_calls.get(&call_number);
+                if open_call.is_some_and(|open_call| open_call.may_have_written) {
+                    response.extensions_mut().insert(served::MayHaveWritten);
+                }
+                self.finish_call(call_number, Ok(response));
+            }
             None => {
                 self.version.record_failure(EngineFailure::Process(
                     "its response has an invalid header, or too many".to_owned(),

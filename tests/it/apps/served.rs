@@ -284,3 +284,22 @@ async fn a_post_whose_file_cannot_be_sent_is_not_reported_as_failed() {
 
     assert_eq!(reply.json()["outcome"], "unknown", "{reply:?}");
 }
+
+#[tokio::test]
+async fn a_get_that_wrote_is_not_reported_as_failed_if_its_file_cannot_be_sent() {
+    let setup = r#"
+        buckets.plans = { kind = "file" }
+        buckets.downloads = { kind = "lww" }
+    "#;
+    let code = r#"export default {
+      async fetch(request, ctx) {
+        await ctx.put("downloads", "last", "plan");
+        return ctx.file("plans", "k".repeat(1100));
+      }
+    }"#;
+    let (_vendor, _node, owner) = start_app(setup, code).await;
+
+    let reply = call(&owner, "GET", "/app/plan", &[], "").await;
+
+    assert_eq!(reply.json()["outcome"], "unknown", "{reply:?}");
+}
