@@ -161,7 +161,11 @@ fn follow_log(
 
     let resume_cursor = headers
         .get("last-event-id")
-        .and_then(|id| LineKey::parse(id.to_str().ok()?));
+        .map(|id| {
+            let key = id.to_str().ok().and_then(LineKey::parse);
+            key.ok_or_else(|| out_of_range("Last-Event-ID: give the id of a line of this stream"))
+        })
+        .transpose()?;
 
     let permit = node.permits.acquire_event_stream(&caller)?;
     let follower = LogFollower::new(LogQuery {

@@ -539,6 +539,18 @@ async fn who_follows_gets_lines_as_they_come_also_behind_the_last_one_that_was_s
 }
 
 #[tokio::test]
+async fn a_log_stream_refuses_a_malformed_last_event_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+
+    let headers = [("last-event-id", "not-an-id")];
+    let path = "/v1/logs?follow=true";
+    let stream = support::send(&node.owner(), Method::GET, path, &headers, "").await;
+
+    assert_eq!(stream.head.status, 400);
+}
+
+#[tokio::test]
 async fn no_secret_is_in_the_log_or_on_standard_error() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
