@@ -229,19 +229,15 @@ pub fn thread_limit() -> Option<ThreadLimit> {
     })
 }
 
-/// The memory that this process may use: the machine's total or the cgroup's limit, whichever is
-/// less.
+/// The memory that this process may use: the least of the machine's total and the limits of its
+/// cgroup and that cgroup's ancestors.
 pub fn usable_memory_bytes() -> Option<u64> {
     let machine_bytes = find_number(&read_kernel_file("/proc/meminfo"), "MemTotal")
         .map(|kib| kib.saturating_mul(1024));
-    machine_bytes
+    let limits = process_cgroups("memory")
         .into_iter()
-        .chain(
-            MemoryCgroup::of_this_process()
-                .as_ref()
-                .and_then(MemoryCgroup::limit_bytes),
-        )
-        .min()
+        .filter_map(|group| MemoryCgroup(group).limit_bytes());
+    limits.chain(machine_bytes).min()
 }
 
 #[cfg(test)]
