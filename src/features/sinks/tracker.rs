@@ -307,15 +307,14 @@ impl SinkService {
             .await;
     }
 
-    /// Writes the unsaved delivery progress of up to `SEGMENTS_PER_ROUND` segments to a quorum.
-    /// Returns whether all writes succeeded.
+    /// Writes the unsaved delivery progress of all segments to a quorum. Returns whether all
+    /// writes succeeded.
     pub(super) async fn save_progress(&self) -> bool {
         let mut last_save_at = self.save_lock.lock().await;
         *last_save_at = MonotonicTime::now();
         let unsaved_progress: Vec<_> = self
             .lock_backlog()
             .unsaved_progress()
-            .take(SEGMENTS_PER_ROUND)
             .map(|(segment, progress)| (segment, progress.clone()))
             .collect();
         self.save_segments(unsaved_progress).await
