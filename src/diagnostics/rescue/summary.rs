@@ -18,9 +18,10 @@ use ringfort_base::limits::CRASH_SEARCH_TIMEOUT;
 use ringfort_base::{release, schema, time};
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::{Kind, Short};
+use ringfort_observe::logline::merge::{MergedPage, NodeRecords, merge};
 use ringfort_observe::logline::{LogRecord, text};
 use ringfort_observe::rescue::{LastExit, RescueHandover, StartFailureCause};
-use ringfort_proto::diagnostics::search::Direction;
+use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::program::COMMIT;
 use ringfort_store::crashes::CrashReportDir;
@@ -436,7 +437,7 @@ impl StoppedNodeDir {
             }
         })?;
 
-        let mut records: Vec<LogRecord> = search_result
+        let records: Vec<LogRecord> = search_result
             .lines
             .iter()
             .filter_map(|line| LogRecord::parse(&line.0))
@@ -444,14 +445,15 @@ impl StoppedNodeDir {
         let damaged_lines = search_result.damaged_line_count
             + search_result.lines.len().saturating_sub(records.len()) as u64;
 
-        // More lines exist if the search stopped early or the page is full.
-        let has_more = search_result.stopped_at.is_some() || records.len() >= query.lines_max;
-        let last_key = records.last().map(|record| record.key().to_string());
-        let next_cursor = if has_more { last_key } else { None };
+        let node_records = NodeRecords {
+            records,
+            stopped_at: search_result.stopped_at.map(Stamp),
+        };
+        let MergedPage {
+            records,
+            next_cursor,
+        } = merge(vec![node_records], request.direction, query.lines_max);
 
-        if request.direction == Direction::Backward {
-            records.reverse();
-        }
         let newest_cursor = records.last().map(|record| record.key().to_string());
         let view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
@@ -460,7 +462,7 @@ impl StoppedNodeDir {
         };
         Ok(LogPage {
             lines: records.into_iter().map(view).collect(),
-            next_cursor,
+            next_cursor: next_cursor.map(|key| key.to_string()),
             newest_cursor,
             unresponsive_nodes: Vec::new(),
             damaged_lines,
