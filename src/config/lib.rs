@@ -25,7 +25,7 @@ pub mod s3_encryption;
 pub mod shared;
 mod text;
 
-use check::{check_name, check_nonzero_ports, list_items};
+use check::{check_node_name, check_nonzero_ports, list_items};
 use disk_share::DiskShare;
 use keys::KEYS;
 use shared::SharedValueError;
@@ -368,7 +368,7 @@ impl Config {
             .nodename()
             .to_string_lossy()
             .into_owned();
-        if check_name(&host_name).is_ok() && !host_name.is_empty() {
+        if check_node_name(&host_name).is_ok() && !host_name.is_empty() {
             host_name
         } else {
             "n1".to_owned()
