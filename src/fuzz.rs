@@ -38,7 +38,7 @@ use ringfort_net::wire::decode::Decoder;
 use ringfort_net::wire::hello::{Hello, Refusal};
 use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::invite::JoinToken;
-use ringfort_proto::cluster::member::{Membership, MembershipConfig};
+use ringfort_proto::cluster::member::{self, Membership, MembershipConfig};
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::causal::token;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -194,7 +194,7 @@ pub fn member_message(bytes: &[u8]) {
         };
         now_ms += u64::from(sender_and_delay >> 2) * 50;
         let sender_id = NodeId(u64::from(sender_and_delay & 3) + 1);
-        let with_header = [&[1][..], &[0; 16], payload].concat();
+        let with_header = [&[member::message::FORMAT_VERSION][..], &[0; 16], payload].concat();
         let _ignored = (
             membership.handle_message(sender_id, &with_header, now_ms),
             membership.handle_message(sender_id, payload, now_ms),

@@ -20,7 +20,7 @@ use ringfort_base::release;
 /// The size limit of a whole message: a SWIM packet plus the sender's report.
 pub(crate) const MEMBER_MESSAGE_BYTES_MAX: usize = 1536;
 
-const FORMAT_VERSION: u8 = 5;
+pub const FORMAT_VERSION: u8 = 5;
 
 /// Whether a node serves client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
