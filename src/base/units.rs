@@ -37,6 +37,16 @@ pub fn count(number: impl Borrow<u64>) -> String {
     grouped
 }
 
+/// Formats a count with its noun, as in `1 machine` or `2 machines`.
+pub fn plural(number: impl Borrow<u64>, singular: &str, plural_form: &str) -> String {
+    let number = *number.borrow();
+    format!(
+        "{} {}",
+        count(number),
+        if number == 1 { singular } else { plural_form }
+    )
+}
+
 /// Formats a duration in the largest unit that fits, rounded down, such as `40 s`, `2 min`, `3 h`,
 /// `5 days`.
 pub fn duration(seconds: impl Borrow<u64>) -> String {

@@ -21,6 +21,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::time::WallTime;
+use ringfort_base::units::plural;
 use ringfort_base::{units, user_file};
 use ringfort_diagnostics::status::Status;
 use ringfort_proto::kv::backup;
@@ -399,16 +400,15 @@ pub async fn restore(
         ..
     } = parse_response(&report)?;
     output::note(format_args!(
-        "restored the backup of {made}: {stored} values in {}",
+        "restored the backup of {made}: {} in {}",
+        plural(stored, "value", "values"),
         buckets.join(", ")
     ));
     if arguments.bucket.is_none() {
-        let pluralize =
-            |count, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         output::note(format_args!(
             "{} and {} are back",
-            pluralize(users, "user"),
-            pluralize(tokens, "token")
+            plural(users, "user", "users"),
+            plural(tokens, "token", "tokens")
         ));
     }
 
@@ -417,7 +417,8 @@ pub async fn restore(
     }
     if expired > 0 {
         output::note(format_args!(
-            "{expired} values were left out, as their time is over"
+            "left out {} whose time to live has ended",
+            plural(expired, "value", "values")
         ));
     }
     notes.iter().for_each(output::note);

@@ -48,8 +48,8 @@ pub enum KvCommand {
         /// Time to live, such as 1h
         #[arg(long)]
         ttl: Option<String>,
-        /// Store this value in addition to the key's existing values, instead of replacing them;
-        /// only for buckets of kind `siblings`
+        /// Store this value in addition to the key's existing values, instead of replacing them. A
+        /// bucket of kind `lww` still returns only the newest value
         #[arg(long)]
         blind: bool,
         /// Store the value only if the key still has this ETag, else exit with 65; for buckets of

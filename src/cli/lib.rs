@@ -339,7 +339,7 @@ pub enum Command {
     Remove(cluster::RemoveArguments),
     /// Replace a machine with a new machine
     Replace(cluster::ReplaceArguments),
-    /// Redirect a machine's devices to other machines, for maintenance
+    /// Make a machine's devices use the other machines, for maintenance
     Drain(cluster::DrainArguments),
     /// Let devices use a drained machine again
     Undrain(cluster::UndrainArguments),

@@ -354,7 +354,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 }
 
 fn format_event_count(count: u64) -> String {
-    format!("{count} event{}", if count == 1 { "" } else { "s" })
+    units::plural(count, "event", "events")
 }
 
 /// Posts the event ids to `path` in as many requests as needed, and adds up the counts of affected

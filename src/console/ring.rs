@@ -287,7 +287,7 @@ fn summarize(
             (
                 "ok",
                 format!(
-                    "All data is available. {} of it are moving to other machines.",
+                    "All data is available. Moving to other machines: {}.",
                     format_count(moving_count)
                 ),
             )

@@ -8,17 +8,8 @@ use askama::filters::{Html, HtmlSafe, Safe, escape};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use ringfort_base::time::{self, WallTime};
-use ringfort_base::units::{count, duration};
-
-/// Formats a count with its noun, as in `1 machine` or `2 machines`.
-pub fn plural(number: impl Borrow<u64>, singular: &str, plural_form: &str) -> String {
-    let number = *number.borrow();
-    format!(
-        "{} {}",
-        count(number),
-        if number == 1 { singular } else { plural_form }
-    )
-}
+use ringfort_base::units::duration;
+pub use ringfort_base::units::plural;
 
 /// Formats an RFC 3339 time in UTC as `2026-11-20 15:36:30 UTC`.
 pub fn utc(timestamp: &str) -> String {

@@ -273,7 +273,7 @@ pub enum NodeError {
     ImportInterrupted { line: u64, source: Box<NodeError> },
     /// An import has stored all its rows, but could not record the file's columns.
     #[error(
-        "all rows are stored, but their columns are not recorded; repeat the import. The cause: {0}"
+        "all rows are stored; repeat the import to record their columns. That last step failed: {0}"
     )]
     ImportUnfinished(Box<NodeError>),
     #[error("the new configuration is not used: {0}; the old one stays in use")]

@@ -56,7 +56,7 @@ pub(super) fn flapping_link_finding(
     }
 
     let cause = format!(
-        "Connections between {local_node_label} and machine `{}` broke {break_count} times in the last {} s, although both \
+        "{local_node_label} lost its connection to machine `{}` {break_count} times in the last {} s, although both \
          machines are up. Nothing is lost, but requests may be slow.",
         member.name,
         FLAPS_WINDOW.as_secs()
@@ -81,7 +81,7 @@ pub(super) fn slow_link_finding(
     }
 
     let cause = format!(
-        "The network between {local_node_label} and machine `{}` is slow: {slowness_text} Nothing is lost.",
+        "{local_node_label} has a slow network path to machine `{}`: {slowness_text} Nothing is lost.",
         member.name
     );
     let advice = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \

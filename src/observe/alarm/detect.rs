@@ -20,8 +20,9 @@ const THROTTLING_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// CPU. A suspended process has one long delay, whereas a starved process has many.
 const SINGLE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// A disk is slow if the 99th percentile of its sync (fsync) durations exceeds this threshold. On a
-/// worn disk in a small machine, that percentile is only a quarter of this value.
-const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(500);
+/// worn disk in a small machine, that percentile is only half of this value. The threshold is a
+/// bucket boundary of the sync histogram.
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(256);
 /// The minimum number of syncs in the last minute for a slow-disk alarm. With very few syncs, a
 /// single slow one would determine the percentile.
 const SYNC_COUNT_MIN: u64 = 20;
