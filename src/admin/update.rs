@@ -292,7 +292,7 @@ impl UpgradeService {
 
         if replaced_release.is_some() {
             self.control
-                .record_audit(caller, record, pending_release.describe())
+                .record_audit(caller, record, pending_release.check_audit_text())
                 .await?;
         }
         Ok(self.view())
@@ -439,7 +439,7 @@ impl UpgradeService {
             );
             let unpack_result = unpack_result.and_then(|release| {
                 match expected_release.filter(|expected| *expected != release) {
-                    Some(expected) => Err(ReleaseError::NotAsOffered { release, expected }),
+                    Some(expected) => Err(ReleaseError::VersionMismatch { release, expected }),
                     None => Ok(release),
                 }
             });

@@ -55,6 +55,6 @@ impl Endpoint {
 /// wildcards do not match the empty string. So `/v1/kv/{bucket}/{*key}` needs the extra route
 /// `/v1/kv/{bucket}/`, and `/app/{*path}` needs `/app/` and `/app`. The OpenAPI document omits the
 /// extra routes.
-pub fn is_empty_key_path(path: &str) -> bool {
+pub fn is_empty_wildcard_route(path: &str) -> bool {
     path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP_PREFIX)
 }

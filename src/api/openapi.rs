@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::describe::{Content, OperationSpec, ResponseSpec, response};
-use crate::endpoint::{Endpoint, Routes, is_empty_key_path};
+use crate::endpoint::{Endpoint, Routes, is_empty_wildcard_route};
 use crate::parameter::{COMMON_PATH_PARAMETERS, Parameter};
 use ringfort_base::release;
 use ringfort_http::problem::ProblemDocument;
@@ -96,7 +96,7 @@ pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
             let Endpoint {
                 route, describe, ..
             } = endpoint;
-            if is_empty_key_path(route.path) {
+            if is_empty_wildcard_route(route.path) {
                 continue;
             }
 

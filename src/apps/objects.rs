@@ -467,7 +467,7 @@ impl Objects {
             .encode();
         let mut pending_response = self.cluster.send_request(
             owner,
-            Lane::Requests,
+            Lane::Foreground,
             encoded_request,
             QUEUE_TIMEOUT + CALL_TIMEOUT,
         );

@@ -46,7 +46,7 @@ use ringfort_proto::app::tally::CallCounts;
 use ringfort_proto::resource::{Resource, ResourceKind};
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
-use ringfort_runtime::share_owner::{is_browser_id, is_visitor_id};
+use ringfort_runtime::share_owner::{is_user_or_visitor_id, is_visitor_id};
 use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
@@ -611,7 +611,8 @@ impl Version {
         // The alarm ignores failures that all come from one sender, because that is normally a
         // faulty device. But a single web caller (a user, or a visitor such as a webhook) must be
         // able to raise the alarm. So count a web caller's failure as having no sender.
-        if has_failed && !has_dependency_failed && call.sender_id.is_some_and(is_browser_id) {
+        if has_failed && !has_dependency_failed && call.sender_id.is_some_and(is_user_or_visitor_id)
+        {
             stats.current_period_counts.mark_failure_unattributed();
         }
         stats

@@ -38,10 +38,10 @@ mod descendants;
 mod guard;
 pub(crate) mod tail;
 
-/// The long-polling timeout of a request for the lease. If this process is killed, the node may
-/// still grant its pending request, and nobody would use that lease. A short timeout makes that
-/// unlikely.
-const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The long-polling timeout of a request for the lease, and the minimum interval between such
+/// requests. If this process is killed, the node may still grant its pending request, and nobody
+/// would use that lease. A short timeout makes that unlikely.
+const ACQUIRE_LONG_POLL_TIMEOUT: Duration = Duration::from_millis(300);
 /// The timeout of each request. A node responds within this time even during a Raft election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// The signals that make `alone` stop the command and exit.
@@ -329,10 +329,10 @@ impl TaskClient<'_> {
         let acquire_action = format!(
             "take?as={}&create=always&wait={}ms",
             self.session,
-            ACQUIRE_POLL_INTERVAL.as_millis()
+            ACQUIRE_LONG_POLL_TIMEOUT.as_millis()
         );
         loop {
-            let poll_delay = sleep(ACQUIRE_POLL_INTERVAL);
+            let poll_delay = sleep(ACQUIRE_LONG_POLL_TIMEOUT);
             let response = self.post(&acquire_action, None).await;
 
             if signals

@@ -493,21 +493,23 @@ pub async fn print_key_location(
             ];
             print_tuple_table(owners, &columns, |owner| {
                 let (value_count, size) = owner
-                    .holds
+                    .copy_summary
                     .as_ref()
-                    .map(|replica| (replica.values, replica.size))
+                    .map(|replica| (replica.value_count, replica.size))
                     .unzip();
-                let context = owner.holds.and_then(|replica| replica.context);
+                let context = owner
+                    .copy_summary
+                    .and_then(|replica| replica.version_digest);
                 (
                     owner.node,
                     owner.name,
-                    owner.lists,
+                    owner.owner_lists,
                     owner.synced,
                     value_count,
                     size,
                     context,
                     owner.hint_pending,
-                    owner.why,
+                    owner.read_error,
                 )
             });
         },

@@ -180,6 +180,7 @@ impl NodeArguments {
 /// The subcommands of `ringfort config`.
 #[derive(Subcommand, Debug)]
 pub enum ConfigCommand {
+    // The subcommands for the settings that all machines of the cluster share.
     #[command(flatten)]
     Shared(crate::settings::SettingCommand),
     /// Print this machine's local configuration, and the source of each value

@@ -125,9 +125,9 @@ impl Membership {
     }
 
     /// Sends this node's addresses directly to all members, if the control state does not have its
-    /// announcement yet. If both this node and the Raft leader have changed addresses, neither can
-    /// reach the other, so the announcement cannot commit. A member whose address is unchanged can
-    /// then relay the new addresses between them.
+    /// announcement yet. The announcement cannot commit if both this node and the Raft leader have
+    /// new addresses, because neither can reach the other. A member whose address is unchanged can
+    /// then tell each of them the other's address.
     fn broadcast_addresses(&self, declaration: &NodeDeclaration) {
         let is_pending = self
             .pending_changes(declaration)
@@ -150,8 +150,8 @@ impl Membership {
 
     /// Sends this node's addresses to one-way peers, which accept connections from this node but
     /// never connect back. Such a peer has a wrong address for this node, perhaps one that a
-    /// temporary clone of this node announced. The correct address may never reach the peer through
-    /// Raft, because that update depends on the connections that the peer cannot open.
+    /// temporary clone of this node announced. Raft may never deliver the correct address, because
+    /// it needs the very connections that the peer cannot open.
     fn notify_one_way_peers(&self, declaration: &NodeDeclaration) {
         let notice = Notice::AnnounceAddresses {
             addresses: declaration.addresses.clone(),

@@ -66,8 +66,9 @@ const ACTIVE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// lose their unsaved positions too.
 const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The positions of both journals when this process started. If an earlier run ended before a
-/// journal was verified, that run's start position is kept, because it still has to be checked.
+/// The positions of both journals when this process started. If an earlier run ended before it had
+/// verified a journal, this holds that earlier run's start position, which still has to be
+/// verified.
 #[derive(Debug, Clone, Copy)]
 pub struct StartPositions {
     /// The incarnation number of this run, which increases with each start of the process.
@@ -206,14 +207,14 @@ impl Durability {
 
     /// The journal positions that this node reports to its peers.
     pub fn durable_positions(&self) -> Option<DurablePositions> {
-        // Read the positions before checking whether the journals are verified. A later report
-        // covers any writes that become durable after this read.
+        // Read the positions first, and check afterwards whether the journals are verified. Writes
+        // that become durable in between are left to a later report.
         let last_data_group = self.store.journal().durable_group();
         let last_control_group = self.control.raft.durable_journal_group();
 
         // Omit a journal's position while a loss is recorded for it. The refill ends shortly before
-        // the journal gets its new id, and peers would treat a report under the old id as another
-        // loss.
+        // the journal gets its new id. A position reported in between would carry the old id, and
+        // peers would take it for another loss.
         let (data_journal, control_journal) = self.cluster.durability.read(|saved| {
             (
                 saved.loss.is_none().then_some(saved.data_journal),
@@ -255,9 +256,9 @@ impl Durability {
         )
     }
 
-    /// Handles a late notice of possible write loss, from a peer that was unreachable during the
-    /// startup check. `last_seen` holds the positions that the peer recorded for this node. They
-    /// reveal a loss if they are ahead of this node's start positions.
+    /// Handles a peer's notice that this node may have lost writes. The notice comes from a peer
+    /// that was unreachable during the startup check. `last_seen` holds the positions that the peer
+    /// recorded for this node. Writes were lost if those are ahead of this node's start positions.
     pub fn handle_loss_notice(&self, peer: NodeId, last_seen: RecordedPositions) {
         let at_start = *self.start_positions.lock();
         let (data_journal, control_journal) = self
@@ -381,8 +382,8 @@ impl Durability {
     }
 
     /// Returns the sources for a partial refill of a partition, or `None` if a complete refill is
-    /// possible. A refill is partial if so few replicas remain that they may lack some acknowledged
-    /// writes.
+    /// possible. A refill is partial if too few replicas remain to guarantee that they hold every
+    /// acknowledged write.
     pub(crate) fn partial_refill_sources(
         &self,
         view: &View,

@@ -125,7 +125,7 @@ pub struct HandoffDriver {
     /// partition changes, the node pulls only the differences. A partition is in this set after any
     /// finished pull, even one that was never reported to the Raft group.
     held_partitions: BTreeSet<PartitionId>,
-    /// The inputs of the last `update_pulls`, or `None` if it found something to pull:
+    /// The inputs of the last `update_pulls` if it found nothing to pull, and `None` otherwise:
     /// `(Raft log index, is refilling, merged partitions)`. A node is refilling while it copies
     /// lost data back from other owners.
     last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
@@ -138,13 +138,13 @@ pub struct HandoffDriver {
     /// `(layout version, number of unsynced owners)` at the last successful drop of unowned
     /// partitions. An owner is unsynced until it reports that it has pulled its partition.
     ///
-    /// A change of either value triggers another drop. The version alone is not enough. A partition
-    /// can switch to its new owners while one of them is still unsynced. When that owner reports,
-    /// more data may become droppable, but the version stays the same.
+    /// A change of either value triggers another drop. The count matters because a partition can
+    /// switch to its new owners while one of them is still unsynced. That owner's report may make
+    /// more data droppable without changing the layout version.
     last_drop_inputs: Option<(u64, usize)>,
-    /// The task that drops unowned partitions. On success it returns the new value of
-    /// `last_drop_inputs`. That value is captured when the task starts, so a later change of the
-    /// inputs triggers another drop.
+    /// The task that drops unowned partitions. On success it returns the inputs that it started
+    /// with, which become `last_drop_inputs`. A change of the inputs during the task thus triggers
+    /// another drop.
     drop_task: Option<JoinHandle<Option<(u64, usize)>>>,
     /// The layout version under which this node last switched to a new actor (its writer id in
     /// version vectors). The node must switch before it drops keys: see `drop_moved_keys`. One
@@ -390,9 +390,9 @@ impl HandoffDriver {
             }
 
             let Some(sources) = needed_sources else {
-                // No pull is needed now, so remove any old one. Keep a finished pull, however,
-                // while the partition is still moving. Another layout change may then require a new
-                // pull, which takes over the finished pull's record of what is already fetched.
+                // No pull is needed now, so remove the old pull, unless it has ended and the
+                // partition is still moving. In that case another layout change may require a new
+                // pull, which learns from the old one what is already fetched.
                 if assignment.next.is_none() || !has_ended {
                     self.pulls.remove(&partition);
                 }

@@ -290,10 +290,10 @@ fn join_instructions(token: &str, listeners: &[Listen], is_packaged: bool) -> (S
         )
     };
 
-    // Assume that the new machine is set up like this one. If this machine has the package, use the
-    // packaged program, and otherwise a downloaded file. If this node listens only on loopback
-    // (`listeners` is empty), assume that all nodes share one machine. Such nodes start with
-    // `ringfort run`, and are not installed as services.
+    // Assume that the new machine is set up like this one. If the package is installed here,
+    // `ringfort` is on the new machine's path too; otherwise it is a downloaded file. If this node
+    // listens only on loopback (`listeners` is empty), all nodes presumably share one machine. They
+    // then start with `ringfort run` instead of being installed as services.
     let install_command = if is_packaged {
         "ringfort install"
     } else {

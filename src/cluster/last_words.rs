@@ -122,10 +122,10 @@ impl PeerExits {
         );
     }
 
-    /// Records a crash report, and returns a description of the crash and its cause. The
-    /// description is a phrase to follow the node's name, such as "failed: …". If the report only
-    /// guesses the cause and an exit notice was received, the notice provides the description.
-    /// Returns `None` if an earlier report covered this exit.
+    /// Records a crash report. Returns the crash's cause, and a description to follow the node's
+    /// name, such as "failed: …". If the report matches an earlier exit notice (see
+    /// `recorded_exit_for`), the description comes from that notice. Returns `None` if the report
+    /// matches an earlier report.
     pub fn record_crash_report(&self, report: &Report) -> Option<(String, CrashCause)> {
         let cause = report.summary().cause();
         let Report {
@@ -161,13 +161,13 @@ impl PeerExits {
     }
 
     /// Returns the stored record of the exit that `report` describes, if there is one. Matching
-    /// needs `report.since_ms`, the start time of the process that exited. Only a report that
-    /// guesses the cause of the crash has that field, so other reports never match.
+    /// needs `report.since_ms`, the start time of the process that exited. That field is set only
+    /// if the process left no record of its own exit, so other reports never match.
     ///
-    /// A record matches if it is newer than that start time. For an exit notice, only the arrival
-    /// time on this node's clock is known, so durations are compared. The notice must be younger
-    /// than `run_age_ms`, the time from the process's start to the report's creation. If the report
-    /// arrives late and the process ran only briefly, the notice may fail to match.
+    /// A record matches if it is newer than that start time. An exit notice has no timestamp from
+    /// the peer's clock, so durations are compared. The notice's age must be less than
+    /// `run_age_ms`, the time from the process's start to the report's creation. A late report
+    /// about a short-lived process may therefore fail to match its notice.
     fn recorded_exit_for(&self, report: &Report) -> Option<PeerExit> {
         let run_start_ms = report.since_ms?;
         let run_age_ms = report.id.created_ms().saturating_sub(run_start_ms);

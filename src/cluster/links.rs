@@ -16,8 +16,8 @@ use ringfort_net::peer::{LaneState, LinkView};
 use ringfort_net::wire::Lane;
 use ringfort_proto::cluster::member::view::ConnectionState;
 
-/// Reconnects within this interval count as one break (interruption) of the link, because each lane
-/// reconnects separately.
+/// Each lane reconnects separately after a break (interruption) of the link. Reconnects within this
+/// interval therefore count as one break.
 const BREAK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The state of the links to the peers.
@@ -152,8 +152,8 @@ impl LinkMonitor {
                     ConnectionFailureKind::ConnectTimedOut,
                 ]);
         // Repeated dials fill the accept queue of a frozen process. Its kernel then drops further
-        // connection attempts, as if the machine were off. Keep reporting the earlier
-        // `HandshakeTimedOut`, which describes the cause better.
+        // connection attempts, as if the machine were off. Report such a `ConnectTimedOut` as
+        // `HandshakeTimedOut`, which points to the frozen process.
         if is_peer_frozen
             && let Some(failure) = &mut failure
             && failure.kind == ConnectionFailureKind::ConnectTimedOut

@@ -49,31 +49,37 @@ pub struct OwnerView {
     /// The owner lists that include the node: `now` for the current list, `next` for the list that
     /// is replacing it.
     #[schemars(transform = schema::one_of(&["now", "next"]))]
-    pub lists: Vec<String>,
-    /// Whether the node has finished copying the partition for all of those lists. Only then does
-    /// the node count towards read quorums.
+    #[serde(rename = "lists")]
+    pub owner_lists: Vec<String>,
+    /// Whether the node is marked as synced (it has all the partition's data) in every owner list
+    /// named in `lists`. Only then does it count towards read quorums.
     pub synced: bool,
     /// A summary of the node's copy; null if it could not be read.
-    pub holds: Option<Held>,
+    #[serde(rename = "holds")]
+    pub copy_summary: Option<CopySummary>,
     /// The reason why `holds` is null.
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub read_error: Option<String>,
     /// Whether the node that serves this response may hold a hint for this owner and key. A hint
-    /// records that the owner missed a write. Hints on disk are not searched.
+    /// records that the owner missed a write. Hints on disk are not searched: if the owner has any,
+    /// this is true.
     pub hint_pending: bool,
 }
 
 /// A summary of one copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "HeldCopy")]
-pub struct Held {
+pub struct CopySummary {
     /// A digest of the copy's version information: its causal context and the write ids of its
     /// values. Null if there is no copy. Equal digests mean equal copies.
-    pub context: Option<String>,
+    #[serde(rename = "context")]
+    pub version_digest: Option<String>,
     /// The total size of the values, in bytes.
     pub size: u64,
     /// The number of readable values: 0 for a deleted or expired key, several if concurrent writes
     /// left siblings.
-    pub values: u32,
+    #[serde(rename = "values")]
+    pub value_count: u32,
 }
 
 impl Ring {
@@ -141,13 +147,13 @@ impl Ring {
                 .get(&owner)
                 .map(|member| member.name.clone())
                 .unwrap_or_default(),
-            lists: synced_by_list
+            owner_lists: synced_by_list
                 .iter()
                 .map(|(list_name, _)| (*list_name).to_owned())
                 .collect(),
             synced: synced_by_list.iter().all(|(_, is_synced)| *is_synced),
-            why: copy_summary.as_ref().err().copied().map(str::to_owned),
-            holds: copy_summary.ok(),
+            read_error: copy_summary.as_ref().err().copied().map(str::to_owned),
+            copy_summary: copy_summary.ok(),
             hint_pending: self.cluster.hints.is_pending(owner, key),
         }
     }
@@ -157,7 +163,7 @@ impl Ring {
         view: &View,
         owner: NodeId,
         key: &IndexKey,
-    ) -> Result<Held, &'static str> {
+    ) -> Result<CopySummary, &'static str> {
         let request = Request::ReplicaSummary {
             key: WireKey::from(key),
         };
@@ -166,7 +172,7 @@ impl Ring {
                 .encode_request(view, key.partition(), time::millis(LOCATE_TIMEOUT), request);
         let pending_response =
             self.cluster
-                .send_request(owner, Lane::Requests, body, LOCATE_TIMEOUT);
+                .send_request(owner, Lane::Foreground, body, LOCATE_TIMEOUT);
         let result = tokio::time::timeout(LOCATE_TIMEOUT, pending_response)
             .await
             .unwrap_or(Err(NoResponse::Unanswered));
@@ -194,21 +200,21 @@ impl Ring {
 
 const NOT_READY_REASON: &str = "it is not ready, or does not know the layout yet";
 
-fn summarize_copy(summary: ReplicaSummary) -> Result<Held, &'static str> {
+fn summarize_copy(summary: ReplicaSummary) -> Result<CopySummary, &'static str> {
     match summary {
-        ReplicaSummary::Absent => Ok(Held {
-            context: None,
+        ReplicaSummary::Absent => Ok(CopySummary {
+            version_digest: None,
             size: 0,
-            values: 0,
+            value_count: 0,
         }),
         ReplicaSummary::Object {
             fingerprint,
             value_bytes,
             value_count,
-        } => Ok(Held {
-            context: Some(format!("{fingerprint:016x}")),
+        } => Ok(CopySummary {
+            version_digest: Some(format!("{fingerprint:016x}")),
             size: value_bytes,
-            values: value_count,
+            value_count,
         }),
         ReplicaSummary::Damaged => Err("what it holds is damaged"),
     }

@@ -74,8 +74,8 @@ pub struct MemberView {
     /// The state of the observer's connections to the node.
     pub link: PeerLink,
     pub release: String,
-    /// When the observer noticed the current `state`. This is never before the observer's own
-    /// start, because gossip carries no uptime.
+    /// When the observer noticed the current `state`. Nodes do not report their uptime, so this is
+    /// never earlier than the observer's own start.
     #[schemars(transform = schema::time)]
     pub since: String,
     /// Why the node is in this `state`.
@@ -626,9 +626,9 @@ impl Gossiper {
         self.update_links();
     }
 
-    /// Forgets the nodes that the control state (the metadata that Raft replicates) lists as
-    /// removed. An unlisted node stays connected, because the local control state may be outdated
-    /// and that node may have the missing updates.
+    /// Forgets the nodes that the control state (the metadata that Raft replicates) marks as
+    /// removed. A node that is missing from that state stays connected, because the local state may
+    /// be outdated and that node may have the updates.
     fn forget_removed_nodes(&mut self) {
         let state = self.membership.control.view().state.clone();
         for node in self.peers.peer_ids() {
@@ -696,9 +696,9 @@ impl Gossiper {
                 .for_level(view.state.level().max(FormatLevel::of_release(
                     view.state.oldest_possible_release(),
                 ))),
-            // Peers compare these hashes of this node's state with their own. The hashes come from
-            // the load report, which may be seconds old. Only `members_digest` is recomputed here,
-            // because it changes more often than the others.
+            // Peers compare these digests of this node's state with their own. They come from the
+            // load report, which may be seconds old. `members_digest` changes most often, so it is
+            // recomputed here.
             digests: load_report.digests.map(|digests| StateDigests {
                 members_digest: digest_of_members(
                     &view.state,

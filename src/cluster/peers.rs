@@ -24,9 +24,8 @@ pub type GossipMessage = (NodeId, Vec<u8>);
 pub struct PeerLanes {
     /// The connection pool, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// Each Raft response says how far the peer's journals (write-ahead logs) are durable. These
-    /// positions are recorded in `Cluster`, to detect lost writes. Unset until the node has
-    /// started.
+    /// Records the journal (write-ahead log) positions that peers report in their Raft responses.
+    /// The positions are used to detect lost writes. Unset until the node has started.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 
@@ -52,7 +51,7 @@ impl PeerTransport for PeerLanes {
         };
 
         let lane = match lane {
-            Lane::Requests => wire::Lane::Requests,
+            Lane::Foreground => wire::Lane::Requests,
             Lane::Bulk => wire::Lane::Bulk,
         };
 
@@ -69,7 +68,7 @@ impl PeerTransport for PeerLanes {
 
     fn send_notice(&self, peer: NodeId, body: Vec<u8>) {
         if let Some(peers) = &self.peers {
-            // A failed send is ignored: a peer that needs this notice will request it again.
+            // A failed send is ignored, because notices are best-effort.
             let _send_result = peers.send(peer, wire::Lane::Requests, &body);
         }
     }
@@ -108,7 +107,7 @@ impl PeerTransport for PeerLanes {
         self.peers.as_ref()?.silence_duration(peer)
     }
 
-    fn is_down(&self, peer: NodeId) -> bool {
+    fn has_connect_failed(&self, peer: NodeId) -> bool {
         self.peers
             .as_ref()
             .is_none_or(|peers| peers.is_down(peer, wire::Lane::Requests))

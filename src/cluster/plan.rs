@@ -388,9 +388,9 @@ impl Ring {
     }
 
     /// Fails if the node is restarting or went down recently, unless `gone_for_good` is set. Such a
-    /// node will probably come back, and replacing it would move all its data needlessly. A node
-    /// that has been down for a long time may be replaced. So may a running node, which hands its
-    /// data to other nodes before it leaves.
+    /// node will probably come back, and replacing it would move all its data needlessly. The check
+    /// passes for a node that has long been down. It also passes for a running node, which hands
+    /// over its data before it leaves.
     pub(crate) fn check_replaceable(
         &self,
         node: NodeId,
@@ -566,9 +566,9 @@ fn removed_owners(state: &State) -> Vec<NodeId> {
 /// Counts the partitions whose recovery needs `node`: another owner has lost its data, and cannot
 /// get all of it back without `node`.
 ///
-/// A removal is checked against this count here, not in the Raft state machine. All nodes must
-/// reach the same result there, but older releases lack the check, and would apply a removal that
-/// newer ones refuse.
+/// This count is checked in `Ring::remove`, not in the Raft state machine. The state machine must
+/// reach the same result on all nodes, but older releases lack the check. They would apply a
+/// removal that newer releases refuse.
 fn count_recoveries_needing(state: &State, node: NodeId) -> usize {
     let bucket_quorums = state.all_bucket_quorums();
     let remains_member = |owner| owner != node && state.member(owner).is_some();

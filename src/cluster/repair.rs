@@ -197,8 +197,8 @@ impl Repair {
             .ok()
     }
 
-    /// Replaces the entries of `uncompared_since` with the live nodes among `peers`. A peer that
-    /// was already listed retains its start time.
+    /// Updates `uncompared_since` to list exactly the live nodes among `peers`. A peer that was
+    /// already listed keeps its time.
     fn track_uncompared_peers(&self, peers: impl Iterator<Item = NodeId>) {
         let live_nodes = self.cluster.live_nodes();
         let mut uncompared_since = self.uncompared_since.lock();

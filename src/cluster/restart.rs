@@ -147,9 +147,9 @@ impl Restarts {
     }
 
     /// Restarts this machine with an incarnation number above `earlier_incarnation`, the number of
-    /// an earlier run. Peers expect the number to rise with each start, so they ignore this process
-    /// while its number is lower. Stopping an ignored process is harmless, so no safety check is
-    /// needed. Does nothing if the saved number is already at least `earlier_incarnation`.
+    /// an earlier run. Does nothing if the saved number is already that high. Peers expect the
+    /// number to rise with each start, so they ignore this process while its number is lower. The
+    /// cluster thus already runs without this node, and the restart needs no safety check.
     pub fn restart_above_incarnation(self: &Arc<Self>, earlier_incarnation: u64) {
         if self
             .cluster
@@ -182,8 +182,8 @@ impl Restarts {
     }
 
     /// Whether the cluster can serve requests without this node. This is stricter than
-    /// [`Self::check_restart`], which also lets a needed node restart if the cluster has no spare
-    /// replica at all.
+    /// [`Self::check_restart`], which makes an exception for a cluster that has no spare replica
+    /// even when all nodes are up.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
         let mut other_nodes = self.cluster.serving_nodes();

@@ -112,9 +112,9 @@ impl Ring {
         Some((name.clone(), bucket.definition.n))
     }
 
-    /// Whether a member has lost replicas to disk damage or missing files. Damage counts only if
-    /// both `ScrubFailed` and `CorruptRecord` are raised, because either alarm can stay raised
-    /// after the data is repaired.
+    /// Whether a member has lost replicas to disk damage or missing files. Disk damage counts only
+    /// while both `ScrubFailed` and `CorruptRecord` are raised. One of them alone proves nothing,
+    /// because each can stay raised after the data is repaired.
     fn is_damaged(&self, state: &State, node: NodeId) -> bool {
         let has_alarm = |code| self.cluster.has_alarm(node, code);
         state.layout.has_co_owners(node)

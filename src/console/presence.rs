@@ -1,6 +1,7 @@
-//! `/presence`: shows which devices are online. A device reports that it is online under a name in
-//! a bucket, its presence id. The page has two views. One lists the ids that are online, and the
-//! machines that receive their reports. The other lists departures: ids that have gone offline.
+//! `/presence`: shows which devices are online. Each device reports that it is online under a
+//! *presence id*, a name that belongs to a bucket. The page has two views. One lists the ids that
+//! are online, and the machines that receive their reports. The other lists departures: ids that
+//! have gone offline.
 
 use askama::Template;
 use axum::extract::State;

@@ -121,8 +121,8 @@ impl Responder {
             return postprocess_response(response, &original_request.context).await;
         };
 
-        // Show the error on the page with the form only if the user can correct the request there:
-        // for an invalid filter or a refused download. Any other error gets the error page.
+        // The user can correct an invalid filter or a refused download in the form. For those
+        // errors, show the form's page again with the error. Any other error gets the error page.
         let is_invalid = matches!(
             problem.status,
             StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY
@@ -235,7 +235,7 @@ impl Responder {
         parts: Parts,
         next: Next,
     ) -> Result<Response, Problem> {
-        let mut last_edit = self.edit_locks.lock(&submission.action_url).await;
+        let mut last_edit_guard = self.edit_locks.lock(&submission.action_url).await;
         let edit_id = || {
             let audit_seq = self.node.control.state().audit.head().seq;
             EditId::new(
@@ -260,7 +260,7 @@ impl Responder {
                     // sends `24h`, which is stored as `1d`. The stored value has then changed since
                     // the form was shown, and differs from the duplicate's `24h`. That looks like
                     // somebody else's edit.
-                    if let Some(response) = last_edit.replay_if_duplicate(edit_id()) {
+                    if let Some(response) = last_edit_guard.replay_if_duplicate(edit_id()) {
                         return Ok(response);
                     }
                     conflict_error = problem;
@@ -280,7 +280,7 @@ impl Responder {
                 }
                 Some(Refused(_)) | None => {}
             }
-            last_edit.record(edit_id(), &response);
+            last_edit_guard.record(edit_id(), &response);
             return Ok(response);
         }
 
@@ -293,7 +293,7 @@ impl Responder {
 
     /// Checks that the form is not stale: renders the page at `page_url` again, and compares its
     /// form with the submission. Returns the cluster metadata from just before the rendering. The
-    /// caller must make its write conditional on that metadata.
+    /// edit's write must be conditional on that metadata.
     async fn check_edit(
         &self,
         original_request: &OriginalRequest,
@@ -336,8 +336,8 @@ impl Responder {
         };
 
         // Add the hidden fields before filling in the submitted values. One hidden field holds
-        // digests of the form's values for the staleness check, and these must describe the stored
-        // values.
+        // digests of the form's values, for the staleness check. The digests must cover the stored
+        // values, not the submitted ones.
         let page_html = postprocess_page(
             &page_html,
             &RequestContext {

@@ -2,8 +2,8 @@
 //! format. The file is next to the control directory, which holds the Raft log and snapshot.
 //!
 //! The copy preserves ids, such as bucket ids, if a Raft log entry is lost. The log does not store
-//! ids: each id is taken from a counter when its entry is applied. A lost entry may have advanced
-//! that counter, so replaying the remaining log could give later buckets the wrong ids.
+//! ids: each id is taken from a counter when its entry is applied. If the lost entry created a
+//! bucket, a replay of the remaining log would give all later buckets the wrong ids.
 //!
 //! The copy is written whenever ids or members change, after each change by an operator, with each
 //! snapshot, and when Raft shuts down.
@@ -165,8 +165,8 @@ impl CopyWriter {
     }
 }
 
-/// Whether the copy must be rewritten, because a repair from the `old` state would lose an
-/// important change in `new`.
+/// Whether the change from `old` to `new` is important enough to rewrite the copy. A damaged Raft
+/// log is repaired from the copy, so a change that the copy lacks may be lost.
 fn has_essential_change(old: &StateView, new: &StateView) -> bool {
     old.membership != new.membership
         || old.state.id_counters() != new.state.id_counters()

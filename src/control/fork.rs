@@ -21,9 +21,9 @@ const CHECKSUM_TAG: &[u8] = b"control fork";
 /// The content of the fork file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
-    /// The new history's generation (a number that each disaster recovery increases). If this
-    /// node's own generation is lower at startup, the node stopped after writing this file but
-    /// before storing the new history's snapshot.
+    /// The new history's generation (a number that each disaster recovery increases). A lower
+    /// generation in the stored state at startup means that the node stopped before it had stored
+    /// the new history's snapshot.
     pub generation: u64,
     /// The data of every bucket with this id or a higher id must be dropped.
     pub first_bucket_to_drop: u32,

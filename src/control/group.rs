@@ -71,15 +71,15 @@ const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further commands are rejected with HTTP 503.
 const PENDING_PROPOSALS_MAX: usize = 256;
 /// openraft's leader lease: how long a voter refuses votes after a message from the leader. A voter
-/// refuses pre-votes for the longer `CONTROL_LEASE`. So by the time it grants a pre-vote, this
-/// lease has expired, and cannot block the vote that follows.
+/// refuses pre-votes for longer (`CONTROL_LEASE`). So a voter that grants a pre-vote is also free
+/// to grant the vote that follows.
 const OPENRAFT_LEASE: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, including the voter's disk sync. openraft requires this
 /// timeout to be shorter than `OPENRAFT_LEASE`.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(590);
-/// The longest time to wait for this node to catch up with the leader. While large entries are
-/// still arriving, a wait continues past its normal timeout, up to this limit. Even a slow link
-/// delivers about 1 MB in this time.
+/// While large entries are still arriving, a wait for this node to catch up with the leader
+/// continues past its normal timeout, up to this limit. At the lowest supported throughput, the
+/// largest command takes about half this time to arrive.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The timeout for a snapshot chunk. For the last chunk, it includes installing the snapshot.
 const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,19 +108,20 @@ struct Inner {
     /// The fragments of large requests from peers.
     incoming_transfers: Mutex<IncomingTransfers>,
     snapshot_writer: Arc<SnapshotWriter>,
-    /// Writes a second [copy] of the control state. Set by [`Group::maintain_state_copy`].
-    copy_writer: OnceLock<copy::CopyWriter>,
+    /// Keeps a [copy] of the control state outside the Raft log's directory, for repairing a
+    /// damaged log or snapshot. Set by [`Group::maintain_state_copy`].
+    state_copy_writer: OnceLock<copy::CopyWriter>,
     /// The latest applied state, with its log position.
     state_view: watch::Receiver<StateView>,
     election_timer: Mutex<ElectionTimer>,
     leader_contact: Mutex<LeaderContact>,
-    /// The ballot (term and leader) under which this process last logged `Command::BeginBranch`. A
-    /// leader logs that command once per ballot, with a random id. Nodes compare these ids to
-    /// detect diverged logs; see [`divergence`].
-    branch_ballot: tokio::sync::Mutex<Option<Ballot>>,
+    /// To detect diverged logs, each new leader appends one entry with a random id
+    /// (`Command::BeginBranch`; see [`divergence`]). This is the ballot (term and leader) under
+    /// which this process last committed such an entry.
+    divergence_marker_ballot: tokio::sync::Mutex<Option<Ballot>>,
     peer_histories: Mutex<PeerHistories>,
-    /// Becomes true once this node has stored a leader's snapshot that conflicts with the local
-    /// data. The node must then restart to drop the local data.
+    /// Becomes true once this node has stored a leader's snapshot from a diverged log. The node
+    /// must then restart, to drop the data that belongs to its old log.
     must_restart: watch::Receiver<bool>,
     /// Keeps this node from voting while it may have lost earlier votes or entries.
     vote_guard: Mutex<VoteGuard>,
@@ -288,11 +289,11 @@ impl Group {
             incoming_transfers: Mutex::default(),
             resource_locks: std::array::from_fn(|_| tokio::sync::RwLock::default()),
             snapshot_writer,
-            copy_writer: OnceLock::new(),
+            state_copy_writer: OnceLock::new(),
             state_view,
             election_timer,
             leader_contact: Mutex::default(),
-            branch_ballot: tokio::sync::Mutex::default(),
+            divergence_marker_ballot: tokio::sync::Mutex::default(),
             peer_histories: Mutex::default(),
             must_restart,
             vote_guard: Mutex::default(),
@@ -317,7 +318,7 @@ impl Group {
     /// Starts to maintain a [copy] of the control state, next to the Raft log's directory `dir`.
     pub fn maintain_state_copy(&self, dir: &Path, cluster: ClusterId) {
         self.0
-            .copy_writer
+            .state_copy_writer
             .get_or_init(|| copy::CopyWriter::new(dir, cluster))
             .write_if_due(&self.0.state_view.borrow());
     }
@@ -435,7 +436,7 @@ impl Inner {
         self.raft.metrics().borrow().clone()
     }
 
-    /// The leader according to this node's last vote, whether or not it is reachable.
+    /// The current leader as far as this node knows, whether or not it is reachable.
     fn leader(&self) -> Option<u64> {
         self.raft.metrics().borrow().current_leader
     }
@@ -582,15 +583,15 @@ impl Inner {
                 group.raft.trigger().snapshot().await
             });
 
-            // Rewrite the copy too. After the snapshot, Raft purges the entries that would be
-            // needed to bring the old copy up to date.
-            if let Some(copy_writer) = self.copy_writer.get() {
-                copy_writer.request_write();
+            // Rewrite the state copy too. An older copy can be brought up to date only with log
+            // entries that Raft purges after the snapshot.
+            if let Some(state_copy_writer) = self.state_copy_writer.get() {
+                state_copy_writer.request_write();
             }
         }
 
-        if let Some(copy_writer) = self.copy_writer.get() {
-            copy_writer.write_if_due(&self.state_view.borrow());
+        if let Some(state_copy_writer) = self.state_copy_writer.get() {
+            state_copy_writer.write_if_due(&self.state_view.borrow());
         }
     }
 
@@ -601,9 +602,9 @@ impl Inner {
     fn close(&self) {
         self.stop();
         self.snapshot_writer.close();
-        if let Some(copy_writer) = self.copy_writer.get() {
+        if let Some(state_copy_writer) = self.state_copy_writer.get() {
             let view = self.state_view.borrow().clone();
-            copy_writer.close(&view);
+            state_copy_writer.close(&view);
         }
         self.log.close();
     }

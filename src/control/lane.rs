@@ -119,8 +119,8 @@ impl RaftClient {
     /// Requests a peer's status. The request carries the generation `u64::MAX`, so that no peer
     /// rejects it as outdated.
     ///
-    /// A node that has lost log entries may have an outdated generation. It still needs a response,
-    /// because it must learn its peers' terms before it can accept entries again.
+    /// A node that has lost log entries may only know an outdated generation. Such a node still
+    /// needs a response, because it must learn its peers' terms before it can accept entries again.
     pub async fn request_status(
         &self,
         to: NodeId,

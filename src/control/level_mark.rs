@@ -1,6 +1,6 @@
-//! Runs a callback when the cluster raises its format level, before the new level is written to the
-//! Raft log or a snapshot. The format level is the version of the cluster's data formats, and
-//! determines which releases can read the data.
+//! Runs a callback that records a new format level on disk, before the level is written to the Raft
+//! log or a snapshot. The format level is the version of the cluster's data formats, and determines
+//! which releases can read the data.
 
 use std::io;
 use std::sync::{Arc, OnceLock};

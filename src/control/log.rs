@@ -60,8 +60,8 @@ pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
     later_segment_bytes: FIRST_SEGMENT_BYTES,
 };
 
-/// Tells the cache the position at which each journal group begins. A journal group is one group
-/// commit: the records that are written with one sync.
+/// Tells the cache where each journal group ends, and thus where the next one begins. A journal
+/// group is one group commit: the records that are written with one sync.
 struct JournalGroupTracker(Arc<Mutex<LogCache>>);
 
 impl writer::CommitListener for JournalGroupTracker {
@@ -154,7 +154,7 @@ impl Log {
         self.cache.lock().summary(state, applied_end_index)
     }
 
-    /// This node's last vote.
+    /// The last Raft vote that this node stored: a term, and its candidate or leader.
     pub fn ballot(&self) -> Option<Ballot> {
         self.cache.lock().ballot
     }
@@ -220,8 +220,8 @@ impl Log {
     /// Reserves disk space for a command of `command_bytes`. Returns whether that succeeded, or
     /// `None` if the journal is closed.
     pub async fn reserve_space(&self, command_bytes: usize) -> Option<bool> {
-        // The overhead covers a commit index record, and the marker that an idle journal writes
-        // after its last group commit.
+        // The overhead leaves room for two later writes: the commit index record, and a marker that
+        // the journal appends when it becomes idle.
         const OVERHEAD_BYTES: usize = 4096;
         self.journal
             .reserve(command_bytes + OVERHEAD_BYTES)

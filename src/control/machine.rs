@@ -311,9 +311,9 @@ impl StateMachine {
                 .map_err(write_error)?;
         }
 
-        // If the logs have diverged, write the fork file, which records the buckets whose data must
-        // be dropped. Write it before the snapshot, so that a node that starts with the new state
-        // always finds the file.
+        // If the logs have diverged, write a file (`Fork`) that tells the next start which buckets'
+        // data to drop. Write that file before the snapshot, so that a node never starts with the
+        // new state but without the file.
         let applied_end_index = self.view_sender.borrow().applied_end_index;
         let first_bucket_to_drop = self
             .state()
@@ -340,8 +340,8 @@ impl StateMachine {
         .await
         .map_err(write_error)?;
         if first_bucket_to_drop.is_some() {
-            // Do not publish the new state. It uses some of the local data's bucket ids for
-            // different buckets, so that data would appear in the wrong buckets.
+            // Do not publish the new state. It assigns some bucket ids to different buckets, so the
+            // data stored under those ids would appear in the wrong buckets.
             self.must_restart.send_replace(true);
             return std::future::pending().await;
         }

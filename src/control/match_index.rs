@@ -1,7 +1,7 @@
 //! Tracks each voter's match index: the index of the last entry that the voter is known to have.
-//! The match indexes double-check openraft: an entry may commit only if they show that a majority
-//! has it. To keep them up to date for that check, the leader records each response here before
-//! openraft sees it.
+//! These indexes are an independent check of openraft: an entry may commit only if they show that a
+//! majority has it. The leader records each response here before openraft sees it, so the check
+//! never lags behind openraft.
 //!
 //! This module also tracks which entries the snapshot on disk covers.
 
@@ -391,7 +391,8 @@ mod tests {
         match_indexes.record_snapshot_incoming();
         assert!(wait_briefly(7).await.is_ok());
         assert!(wait_briefly(8).await.is_err());
-        // Recording an older snapshot, such as one that this node built itself, changes nothing.
+        // Recording an older snapshot changes nothing. This node may finish building one after it
+        // has received a newer one.
         match_indexes.record_snapshot(Some(5));
         assert!(wait_briefly(7).await.is_ok());
         assert!(wait_briefly(8).await.is_err());

@@ -97,8 +97,7 @@ pub enum Request {
         ballot: Ballot,
         log_summary: LogSummary,
     },
-    /// Exchanges log summaries with the receiver, to detect whether the two log histories have
-    /// diverged.
+    /// Exchanges log summaries with the receiver, to detect whether the two logs have diverged.
     CompareHistory(LogSummary),
 }
 

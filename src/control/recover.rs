@@ -228,8 +228,8 @@ pub async fn request_status(
 }
 
 /// Whether a peer confirms that it is barred from voting because it has lost data. Returns false if
-/// the peer does not respond. That is the safe default: counting the peer as a voter can at worst
-/// prevent a recovery.
+/// the peer does not respond. That is the safe default: the peer then counts as a working voter,
+/// which can at worst prevent a recovery.
 pub async fn confirms_lost_vote(
     transport: &dyn RaftTransport,
     peer: NodeId,
@@ -290,8 +290,9 @@ pub fn recover(
     let random_id = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
 
     // Another node's log may be longer than this node's, and the new group discards the extra
-    // entries. Record a random id in the state's history, at the index of the first such entry. The
-    // other node's history lacks that id, which shows that the logs have diverged.
+    // entries. Record a random id in the state's history of the log, at the first index after this
+    // node's log. A node with extra entries lacks that id, and can thus detect that its log has
+    // diverged.
     state.add_to_history(index_after(files.last_entry()), Some(random_id));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {
@@ -304,7 +305,7 @@ pub fn recover(
         cluster: files.superblock.cluster,
         node: local_node,
         generation: files.superblock.generation + 1,
-        tag: random_id,
+        journal_id: random_id,
     };
     let start_snapshot = new_group_snapshot(
         local_node,
@@ -394,8 +395,8 @@ pub fn finish_interrupted_replace(dir: &Path) -> Result<bool, JournalError> {
         return Ok(false);
     }
 
-    // An empty `dir` also counts as moved: the code that locks the data directory creates `dir` if
-    // it is missing.
+    // An empty `dir` also means that the old directory was moved away. Locking the data directory
+    // recreates a missing `dir` as an empty one.
     let is_old_dir_moved =
         !dir.exists() || fs::read_dir(dir).map_err(replace_error())?.next().is_none();
     let is_between_renames = is_old_dir_moved

@@ -4,9 +4,9 @@
 //! A separate thread writes the file, so a slow disk blocks no async thread. Only one write runs at
 //! a time.
 //!
-//! An older snapshot never replaces a newer one. For example, a snapshot from the leader may be
-//! stored before an older local snapshot is written. The log is then already purged up to the newer
-//! snapshot, so the entries between the two would be lost.
+//! An older snapshot never replaces a newer one. That could otherwise happen if a snapshot from the
+//! leader is stored while a local snapshot still waits to be written. The log is then already
+//! purged up to the leader's snapshot, so the entries between the two would be lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -42,10 +42,10 @@ pub struct Sources {
     /// The number of attempts that this node has finished since it started.
     finished_attempts: AtomicU64,
     /// The number of rows that those attempts wrote or removed.
-    rows_written: AtomicU64,
-    /// The sources whose last attempt on this node failed. Each maps to the run's scheduled time
-    /// and an error summary that does not quote the file. The summaries exist only in this node's
-    /// memory. The replicated run history stores only the full error, which may quote the file.
+    rows_changed: AtomicU64,
+    /// By source name: the scheduled time and a redacted error of the last attempt on this node, if
+    /// that attempt failed. Held only in memory. The replicated history stores only the full error,
+    /// which may contain data from the file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 
@@ -64,7 +64,7 @@ impl Sources {
             imports,
             settings: runtime.configuration.watch(),
             finished_attempts: Default::default(),
-            rows_written: Default::default(),
+            rows_changed: Default::default(),
             failure_summaries: Default::default(),
         }
     }

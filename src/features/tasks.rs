@@ -469,7 +469,7 @@ impl TaskService {
 
         let mut response =
             self.cluster
-                .send_request(leader, Lane::Requests, body, response_timeout);
+                .send_request(leader, Lane::Foreground, body, response_timeout);
 
         // Stop waiting when the leader changes. A frozen leader never responds, and a program's
         // heartbeat must reach the new leader before the program's lease expires.

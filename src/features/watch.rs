@@ -18,7 +18,7 @@ use ringfort_observe::outcomes::{Measure, PRESENT, Series, SeriesKind};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::watch::audience::Audience;
+use ringfort_proto::watch::audience::WatchEventBuffer;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -64,7 +64,7 @@ struct WatchedBucket {
 #[derive(Default)]
 struct Clients {
     /// The clients that stream changes, and the recent events for them.
-    audience: Audience<Arc<event::KeyChange>, watch::Sender<()>>,
+    audience: WatchEventBuffer<Arc<event::KeyChange>, watch::Sender<()>>,
     /// One channel for each key that long polls are waiting for. It carries the value that the
     /// polling task last read.
     waiters: BTreeMap<Vec<u8>, watch::Sender<Option<Arc<Object>>>>,

@@ -1,5 +1,5 @@
 //! Implements the long polls that report which keys of a bucket have changed. Client watches are
-//! built on these polls. This file both serves the polls of other nodes and sends this node's own.
+//! built on these polls. This file serves other nodes' polls, and sends this node's polls.
 
 use std::time::Duration;
 
@@ -110,7 +110,7 @@ impl Keys {
             .cluster
             .send_request(
                 node,
-                Lane::Requests,
+                Lane::Foreground,
                 body,
                 POLL_WAIT + REPLICA_RESPONSE_TIMEOUT,
             )

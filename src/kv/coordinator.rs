@@ -30,8 +30,8 @@ pub struct WriteRequest {
     /// The number of acknowledgements that the client requires (`?w=`), already validated.
     pub required_acks: Option<u8>,
     pub deadline: MonotonicTime,
-    /// Whether this operation may be submitted again, as an imported row or a forwarded write may
-    /// be. If false, the stored object may omit the operation's deduplication record.
+    /// Whether the same operation may be submitted again. That is the case for an imported row or a
+    /// forwarded write. If false, the write need not store a deduplication record.
     pub(crate) may_be_retried: bool,
     /// Whether another node forwarded the write. That node may have sent the same write to a second
     /// owner.

@@ -116,9 +116,9 @@ impl Keys {
     }
 }
 
-/// The keys of one partition with changes that the linked remote cluster has not received yet.
-/// Their tombstones must not be purged. The keys are grouped by bucket, and `None` stands for all
-/// keys of the bucket.
+/// The changed keys of one partition that have not yet been replicated to the linked remote
+/// cluster. Their tombstones must not be purged. The keys are grouped by bucket, and `None` stands
+/// for all keys of the bucket.
 pub struct UnsentKeys(pub BTreeMap<BucketId, Option<BTreeSet<Vec<u8>>>>);
 
 impl UnsentKeys {

@@ -1,6 +1,6 @@
 //! Lists the keys of a bucket across all partitions, page by page, in ascending or descending byte
-//! order. A request fails rather than return a page with keys missing. A page may be short or
-//! empty, and includes the key after which the next page starts.
+//! order. If some keys cannot be read, the request fails. It never omits them. A page may be short
+//! or empty, and includes the key after which the next page starts.
 //!
 //! [`here`] scans this node's data. [`walk`] merges the scans of a quorum of nodes into one ordered
 //! iteration, called a *walk*.
@@ -28,9 +28,8 @@ pub mod walk;
 /// The largest value that a list shows beside its key.
 const SHORT_VALUE_BYTES_MAX: usize = 4096;
 
-/// A list request may have to skip many keys, such as deleted or expired ones. Once it has skipped
-/// any, it stops fetching after this time and returns a short page. The time is below the timeouts
-/// of common clients.
+/// The time after which a list request returns a short page, if it has had to skip keys (such as
+/// deleted or expired ones). The time is below the timeouts of common clients.
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A page accepts no more values once their total size reaches this limit.
@@ -206,8 +205,8 @@ impl Keys {
     }
 
     /// Like [`Self::visit_objects`], but first runs a Paxos proposal on each strong (linearizable)
-    /// key. The proposal settles any write in progress, so that write cannot take effect after its
-    /// key was visited.
+    /// key. The proposal completes or aborts any write in progress. Such a write therefore cannot
+    /// take effect after its key was visited.
     pub async fn visit_settled_objects(
         &self,
         bucket: BucketId,

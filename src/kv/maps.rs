@@ -30,7 +30,8 @@ use ringfort_runtime::error::NodeError;
 pub(super) const OPTIONAL_QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether a patch changes strong fields. Fails if the patch mixes strong and merged fields. Also
-/// fails if an increment of a merged field has a lower or upper bound (`least` or `most`).
+/// fails if an increment of a merged field has a bound (`least` or `most`), because only a strong
+/// field can enforce one.
 fn changes_strong_fields(
     patch: &Patch,
     strong_field_names: Option<&BTreeSet<String>>,
@@ -146,10 +147,10 @@ impl Keys {
             }
             (Action::Delete, Some((_, strong_bucket))) => {
                 // The two parts cannot be deleted atomically, so order the steps to make a
-                // half-deleted record unlikely. First read the strong fields, which proves that a
-                // majority is reachable. Their deletion needs nothing more, so it goes last. The
-                // deletion of the merged fields goes in between, because it can fail for many more
-                // reasons, such as a full change log.
+                // half-deleted record unlikely. First read the strong fields, to check that a
+                // majority is reachable. Then delete the merged fields, which can fail for many
+                // reasons, such as a full change log. Delete the strong fields last, because that
+                // needs only the majority.
                 self.read_strong(&IndexKey::new(strong_bucket.id, key))
                     .await?;
                 let receipt = self

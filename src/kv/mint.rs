@@ -230,9 +230,9 @@ impl Keys {
         })
     }
 
-    /// Like [`Self::next_version`], but uses the timestamp that `rule` prescribes, if any. Also
-    /// applies the bucket's timestamp floor, which a restore may set: a key without a stored
-    /// version gets a timestamp above that floor.
+    /// Like [`Self::next_version`], but uses the timestamp that `rule` prescribes, if any. A
+    /// restore may also set a lower bound for the bucket's timestamps (`timestamp_floor`). A key
+    /// without a stored version then gets a timestamp above that bound.
     fn next_version_for_rule(
         &self,
         rule: MintRule<'_>,
@@ -339,8 +339,8 @@ impl Keys {
     }
 
     /// Builds the object of a restored key, for the caller to merge into the key's replicas. Its
-    /// dots are numbered from 1, not by the partition's counter. They get a new random actor
-    /// (writer id), so that they cannot collide with this node's other dots.
+    /// dots are numbered from 1, not by the partition's counter. To avoid collisions with this
+    /// node's other dots, they get a new random actor (writer id).
     pub(super) fn mint_restored(
         &self,
         key: &IndexKey,
@@ -423,10 +423,10 @@ impl Keys {
             return AddNotePolicy::NoNotes;
         }
 
-        // An owner (replica) that was unreachable may still deliver a duplicate of an increment. So
-        // the notes may expire with the write's deduplication record only if all owners are
-        // *stable*. An owner is stable if it has been up since this cutoff, and so has had time to
-        // replicate all its writes.
+        // An unreachable owner (replica) may have applied the same increment, and may replicate it
+        // much later. The notes must then outlive the write's deduplication record. They may expire
+        // with that record only if all owners are *stable*: up since this cutoff, which is long
+        // enough to have replicated all their writes.
         let stable_cutoff_ms = MonotonicTime::now()
             .as_millis()
             .saturating_sub(time::millis(IDEMPOTENCY_KEY_TTL));

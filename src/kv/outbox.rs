@@ -1,6 +1,6 @@
-//! Writes the strong (linearizable) keys of a bucket that has a sink. A *sink* is an external
-//! system that receives the bucket's changes. Those changes are recorded in the *change log*, an
-//! internal bucket.
+//! Handles writes to strong (linearizable) keys in a bucket that has a sink. A *sink* is an
+//! external system that receives the bucket's changes. Those changes are recorded in the *change
+//! log*, an internal bucket.
 //!
 //! Each new version is first stored in the key's *outbox*, a list in the key's Paxos state. The
 //! writing node then moves the version to the change log. If that fails, the key's replicas move it
@@ -59,8 +59,8 @@ impl Keys {
                 action: Action::Delete,
                 ..
             } => (0, Content::Tombstone),
-            // Only a put or a delete has a value that is known in advance, and so can be logged
-            // here. If another operation, such as a patch, creates a version, the key's replicas
+            // Only a put or a delete can be logged here, because its resulting value is known in
+            // advance. If another operation, such as a patch, creates a version, the key's replicas
             // log it later.
             Operation::Write { .. }
             | Operation::Read

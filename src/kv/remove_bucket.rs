@@ -1,4 +1,4 @@
-//! Removes a bucket. Each node then deletes its data in the background
+//! Removes a bucket. Each node then deletes the bucket's data in the background
 //! (`cluster::handoff::removal`).
 
 use crate::Keys;
@@ -14,7 +14,7 @@ impl Keys {
     /// Refuses to remove a bucket that the deployed app declares.
     ///
     /// `app_buckets` are the buckets that the app declares. The caller must pass them, because the
-    /// cluster's replicated state lists them only from version (level) 4 of its data format.
+    /// cluster's replicated state does not list them before version 4 of its data format.
     pub async fn remove_bucket(
         &self,
         caller: &Caller,

@@ -188,9 +188,9 @@ impl Replica {
             .map_err(|_damaged| MergeResult::Refused)?;
         object.convert_dedup_expiry(sent_ms, now.as_millis());
 
-        // The call above converted the expiry times of the object's deduplication records to this
-        // node's clock. An object without such records is unchanged, so the store can reuse the
-        // sender's encoding.
+        // `convert_dedup_expiry` changes only the deduplication records: it converts their expiry
+        // times to this node's clock. If the object has none, the store can reuse the sender's
+        // encoding.
         let encoded_object = object.dedup_records.is_empty().then_some(&merge.object);
         match self
             .store

@@ -338,8 +338,9 @@ impl Keys {
     }
 
     /// Returns the key and the ETag of the archive that belongs to `object_key`, if there is one.
-    /// Only an app's stateful objects have archives. An archive is a separate key that stores the
-    /// results of past method calls on the object.
+    /// Only a stateful object has an archive. Such an object is an instance of a class in the app
+    /// that the cluster hosts. Its archive is a separate key with the results of its past method
+    /// calls.
     async fn stored_archive(
         &self,
         object_key: &IndexKey,
@@ -373,8 +374,8 @@ impl Keys {
                 idempotency_key: None,
             };
             match self.0.strong.write(&key, delete).await {
-                // The object's last method call may have just changed the archive, because a call
-                // writes the archive after responding. Read the new ETag and retry.
+                // A method call writes the archive after it has responded. The object's last call
+                // may therefore have just changed the archive. Read the new ETag and retry.
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => {
                     next_archive = self.stored_archive(object_key).await?
                 }
@@ -596,8 +597,8 @@ impl Keys {
         };
 
         match result {
-            // Pass these results on. If this node was the sole owner, it has already stored the
-            // write, so any other error becomes an unknown outcome.
+            // If this node was the sole owner, it has already stored the write. An error then does
+            // not mean that the write failed, so report an unknown outcome.
             Err(NodeError::OutcomeUnknown { .. }) | Ok(_) => result,
             Err(_) if is_sole_owner => Err(NodeError::OutcomeUnknown {
                 acked_by: vec![local_node],
@@ -917,7 +918,7 @@ fn check_requested_quorum(
     }
 
     // A small cluster may have fewer owners than `replica_count`. The configured quorum size is
-    // then reduced to a majority of the owners. A higher size that the client requests is not
+    // then reduced to a majority of the owners. A requested size above the configured one is not
     // reduced, so refuse it if it exceeds `owner_count`.
     if requested > configured && usize::from(requested) > owner_count {
         return Err(NodeError::QuorumTooLarge {

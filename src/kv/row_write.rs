@@ -31,8 +31,8 @@ use ringfort_store::partition::PendingCommit;
 /// An import limits the total size of its unfinished rows, its *bytes in flight*. Each row counts
 /// as the size of its value plus this overhead.
 const ROW_OVERHEAD_BYTES: usize = 1024;
-/// Replaces `ROW_OVERHEAD_BYTES` for a row that is written by its own async task. This higher value
-/// limits an import to 512 such rows in flight, which leaves capacity for client requests.
+/// The overhead of a row that is written by its own async task, in place of `ROW_OVERHEAD_BYTES`.
+/// It limits an import to 512 such rows in flight, which leaves capacity for client requests.
 const TASK_ROW_OVERHEAD_BYTES: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
 /// The delay between two attempts to write a row.
@@ -114,8 +114,8 @@ enum RowCheck {
     CompareFirst(ExistingValuePolicy),
 }
 
-/// The strong (linearizable) fields of a record in a `map` bucket, and their key in the internal
-/// bucket that stores them.
+/// The strong (linearizable) fields of a record in a `map` bucket. They are stored apart from the
+/// record's ordinary fields, under `key` in an internal bucket.
 struct StrongFields {
     key: IndexKey,
     patch: Patch,
@@ -360,7 +360,7 @@ impl Keys {
         spawn_row_task(async move { kv.write_row(&request, check).await })
     }
 
-    /// Writes a record of a `map` bucket in a new task: first its other fields, then its strong
+    /// Writes a record of a `map` bucket in a new task: first its ordinary fields, then its strong
     /// fields.
     fn write_record_in_task(
         &self,
@@ -465,7 +465,7 @@ impl Keys {
     }
 
     /// Writes the strong fields of a row. Stored fields that the row omits stay unchanged. `effect`
-    /// is the row's effect on the record's other fields. Returns the row's effect on the whole
+    /// is the row's effect on the record's ordinary fields. Returns the row's effect on the whole
     /// record.
     async fn write_strong_fields(
         &self,
@@ -526,8 +526,8 @@ impl Keys {
         };
 
         // The importing thread may already have made a first attempt, and noticed its failure only
-        // much later. So measure the retry deadline from now. All attempts share one operation id,
-        // so that the row is applied only once.
+        // much later. So the retry period starts now, not at that attempt. All attempts share one
+        // operation id, so that the row is applied only once.
         let deadline = MonotonicTime::now() + OPERATION_BUDGET;
         let update = Update {
             dedup_until_ms: Some(deadline.as_millis()),

@@ -55,9 +55,8 @@ pub struct Snapshot {
     _drop_signal: oneshot::Sender<()>,
 }
 
-/// Whether two states of the cluster's configuration have the same partition layout, buckets and
-/// deployed app. If so, a snapshot that was taken between `before` and `after` can be read and
-/// restored with either state.
+/// Whether two versions of the cluster's configuration have the same partition layout, buckets and
+/// deployed app. If so, either version correctly describes a snapshot taken between them.
 fn is_same_configuration(before: &State, after: &State) -> bool {
     before.layout.version == after.layout.version
         && before.buckets == after.buckets
@@ -187,9 +186,9 @@ impl Keys {
         .await;
     }
 
-    /// Sends `request` to the nodes, and returns those on which it succeeded. Each comes with its
-    /// view index: the Raft log index of its copy of the cluster's configuration. The index is 0
-    /// for this node.
+    /// Sends `request` to the nodes, and returns the nodes on which it succeeded. Each node is
+    /// paired with its view index: the Raft log index of its copy of the cluster's configuration.
+    /// This node is paired with 0.
     async fn broadcast(
         &self,
         nodes: &[NodeId],
@@ -215,7 +214,7 @@ impl Keys {
                     .request_frame(Request::Snapshot(snapshot_id, request.clone()), time_limit)
                     .encode();
                 let frame = cluster
-                    .send_request(node, Lane::Requests, body, time_limit)
+                    .send_request(node, Lane::Foreground, body, time_limit)
                     .await
                     .ok()?;
                 (frame.response, frame.view_index)

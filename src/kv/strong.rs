@@ -62,9 +62,9 @@ use ringfort_store::partition::open::DiskStore;
 
 /// How long a request waits while no majority of the owners is reachable.
 const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a majority that is reachable but slow. If the request was
-/// forwarded, its sender waits for `OPERATION_BUDGET`. This limit is a little shorter, so that the
-/// result reaches the sender in time.
+/// How long a request waits for a majority that is reachable but slow. It is a little shorter than
+/// `OPERATION_BUDGET`, which is how long a node waits for a request that it has forwarded. The
+/// result thus reaches that node in time.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
 /// The maximum total size of the large values that a node proposes concurrently. Beyond it, the
 /// proposals would slow each other down until all of them time out.
@@ -79,9 +79,9 @@ const CONTENTION_TTL: Duration = Duration::from_secs(1);
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// How often a waiting request checks that its owners are still reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The delay before `fast_read` is retried after it could not prove that a value is chosen. That
-/// usually means that a write is in progress. The retry avoids falling back to a proposal, which
-/// would preempt that write.
+/// The delay before an inconclusive `fast_read` is retried. Such a read usually means that a write
+/// is in progress. Without the retry, the read would fall back to a proposal, which would preempt
+/// that write.
 const UNCERTAIN_READ_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Reads and writes strong keys, and votes on them as an owner.
@@ -181,9 +181,10 @@ impl Strong {
     }
 
     /// Like [`Self::read_settled`], but uses a single-round read if this node is an owner and made
-    /// the key's last proposal. That read cannot miss a proposal in flight. Another node's proposal
-    /// must begin with a prepare round, whose promises the read would see. This node's own proposal
-    /// shows in the local replica, or has taken the key's cached promise from `self.promises`.
+    /// the key's last proposal. That read is safe, because every proposal in flight is detected.
+    /// Another node would first need a prepare round, and the read would see the resulting
+    /// promises. A proposal of this node is visible in the local replica, or has marked the key's
+    /// entry in `self.promises` as taken.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -293,9 +294,9 @@ impl Strong {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
 
-        // The first write's ballot must exceed the timestamps of the partition's purged tombstones.
-        // Otherwise a retry of that write could not determine whether it took effect. Only an owner
-        // that is ready to serve knows those timestamps, so no other node caches the promise.
+        // Cache the promise only on an owner that is ready to serve. Only such a node knows the
+        // timestamps of the partition's purged tombstones, which the first write's ballot must
+        // exceed. With a lower ballot, a retry could not determine whether the write took effect.
         let is_owner = view.bucket_info(key.bucket()).is_some_and(|bucket_info| {
             assignment.is_owner(self.cluster.identity.node, bucket_info.replication)
         });
@@ -339,8 +340,8 @@ impl Strong {
         }
     }
 
-    /// Removes the logged versions that `trim` names from a key's outbox, and returns an empty
-    /// list. If `trim` is empty, removes nothing and returns the outbox's versions.
+    /// Removes the versions in `trim`, which are already in the change log, from a key's outbox.
+    /// Returns an empty list. An empty `trim` is a read instead: it returns the outbox's versions.
     pub(crate) async fn trim_outbox(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -522,8 +523,8 @@ impl Strong {
             Err(read_error) if quorums.read_quorum.owners == [self.cluster.identity.node] => {
                 read_error.into()
             }
-            // `reachable_count` only estimates the responses, because a reachable owner may have
-            // refused. Cap it, so that the error never reports enough responses for a quorum.
+            // `reachable_count` may overstate the responses, because a reachable owner may have
+            // refused. Cap it, so that a `TooFewOwners` error never reports a full quorum.
             Ok(_) | Err(_) => NodeError::TooFewOwners {
                 answered: reachable_count.min(needed_count.saturating_sub(1)),
                 need: needed_count,
@@ -581,7 +582,7 @@ impl Strong {
 
         let mut response =
             self.cluster
-                .send_request(first_owner, Lane::Requests, body, OPERATION_BUDGET);
+                .send_request(first_owner, Lane::Foreground, body, OPERATION_BUDGET);
         let frame = loop {
             match timeout(CHECK_INTERVAL, &mut response).await {
                 Ok(frame) => break frame?,
@@ -674,7 +675,7 @@ impl Strong {
                 && self
                     .cluster
                     .transport()
-                    .is_none_or(|transport| transport.is_down(node))
+                    .is_none_or(|transport| transport.has_connect_failed(node))
         };
 
         let mut owners = quorums.owners();

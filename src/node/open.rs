@@ -110,7 +110,7 @@ pub async fn open(
         cluster: identity.cluster,
         node: identity.node,
         generation: 0,
-        tag: rng::nonzero_u64().map_err(io_error("asking for randomness"))?,
+        journal_id: rng::nonzero_u64().map_err(io_error("asking for randomness"))?,
     };
     control_files::prepare(&data_dir, &identity, journal_identity)?;
     let (durability_file, marks_file) =

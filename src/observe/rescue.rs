@@ -1,7 +1,7 @@
 //! A node runs as a worker process under a supervisor process. If the worker fails at every start,
 //! the supervisor suspends the restarts and runs the rescue console, a small diagnostic web
-//! console. This module makes that decision. It also defines the data that the supervisor passes to
-//! the console, and the advice for each cause of failure.
+//! console. This module decides between a restart and the rescue console. It also defines the data
+//! that the supervisor passes to the console, and the advice for each cause of failure.
 
 use std::time::Duration;
 
@@ -28,10 +28,10 @@ const RESTART_PAUSES: [Duration; 5] = [
     Duration::from_secs(5),
 ];
 
-/// The pause before a restart. `earlier_exit_count` is the number of consecutive exits before the
-/// one that caused this restart.
-pub fn restart_pause(earlier_exit_count: u32) -> Duration {
-    let index = usize::try_from(earlier_exit_count).unwrap_or(usize::MAX);
+/// The pause before a restart. `previous_exit_count` is the number of consecutive early exits, not
+/// counting the exit that caused this restart.
+pub fn restart_pause(previous_exit_count: u32) -> Duration {
+    let index = usize::try_from(previous_exit_count).unwrap_or(usize::MAX);
     RESTART_PAUSES
         .get(index)
         .or(RESTART_PAUSES.last())
@@ -65,13 +65,13 @@ impl EarlyExitCounter {
         if self.count == 0 {
             self.first_exit_ms = now_ms;
         }
-        let earlier_exit_count = self.count;
+        let previous_exit_count = self.count;
         self.count = self.count.saturating_add(1);
 
         if self.count >= EXITS_BEFORE_RESCUE {
             RestartDecision::Rescue
         } else {
-            RestartDecision::RestartAfter(restart_pause(earlier_exit_count))
+            RestartDecision::RestartAfter(restart_pause(previous_exit_count))
         }
     }
 
@@ -161,14 +161,15 @@ pub enum StartFailureCause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct RescueStep {
     /// The instruction for the operator.
-    pub words: &'static str,
+    #[serde(rename = "words")]
+    pub instruction: &'static str,
     /// A shell command that performs the step or shows details. It may be empty.
     pub command: &'static str,
 }
 
 const fn step(text: &'static str, command: &'static str) -> RescueStep {
     RescueStep {
-        words: text,
+        instruction: text,
         command,
     }
 }

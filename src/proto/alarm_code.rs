@@ -224,8 +224,8 @@ impl CodeSet {
     const IMPAIRED_BIT: u128 = 1 << 63;
 
     /// Removes the codes that gossip cannot carry at `level`, the cluster's data format version.
-    /// Below level 4, a peer may decode the set as a `u64`, so only the low 64 bits may be set.
-    /// Postcard encodes such a value identically as `u64` and as `u128`.
+    /// Below level 4, a peer may decode the set as a `u64`. That works if only the low 64 bits are
+    /// set, because postcard then encodes a `u128` exactly like a `u64`.
     #[must_use]
     pub fn for_level(self, level: FormatLevel) -> Self {
         if level >= FormatLevel::FOUR {
@@ -485,8 +485,8 @@ impl Code {
                     .caused_by(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
             }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
-            // No raise delay, so that a clock jump is reported at once. Skew between nodes also
-            // raises this alarm, but the skew detection has its own delay.
+            // No raise delay, so that a clock jump is reported at once. The alarm's other trigger,
+            // skew between nodes, is already delayed by the code that detects it.
             Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
                 .with_delays_ms(0, 15_000),
             // The raise delay ignores a broken connection that is restored within a second or two.
@@ -671,9 +671,8 @@ impl Code {
         }
     }
 
-    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. For such
-    /// an alarm, the code does not tell which token, bucket or job is affected. Only the text of
-    /// the alarm's cause does.
+    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. Only the
+    /// text of such an alarm's cause names the affected token, bucket or job.
     pub fn is_about_usage(self) -> bool {
         matches!(
             self,

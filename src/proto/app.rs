@@ -32,8 +32,8 @@ pub const SERVERS_MAX: usize = 16;
 pub const SECRETS_MAX: usize = 32;
 /// The size limit of a secret. An RSA key of 8,192 bits fits in PEM form.
 pub const SECRET_BYTES_MAX: usize = 8 << 10;
-/// In [`DeployedVersion::jobs`], this prefix marks the name of a sink (a consumer of a bucket's
-/// changes).
+/// The prefix of the names in [`DeployedVersion::jobs`] that refer to sinks (consumers of a
+/// bucket's changes).
 pub const SINK_JOB_PREFIX: &str = "sink:";
 /// The length of the trial period after a deployment. A version that fails in this period is rolled
 /// back automatically.
@@ -75,10 +75,10 @@ pub struct AppStateV3 {
     /// Whether a restore from a backup has suspended the app. No code of the app runs until an
     /// admin starts it.
     pub is_suspended: bool,
-    /// The buckets that only some versions of the app may write to. An app object (a stored class
-    /// instance) requests writes with `me.put` and `me.enqueue`, and they are performed later. By
-    /// then, another version may be active. A pending write to a bucket in this set is performed
-    /// even if that version does not declare the bucket.
+    /// The buckets that accept pending writes even if the active version does not declare them. An
+    /// app object (a stored class instance) requests writes with `me.put` and `me.enqueue`, but
+    /// they are performed later. By then, a version that does not declare the target bucket may be
+    /// active.
     pub writable_buckets: BTreeSet<String>,
 }
 
@@ -206,8 +206,8 @@ pub enum AppCommand {
 pub enum AppRequest {
     /// Makes the node fetch this package, check it, and try to load it.
     Stage(PackageId),
-    /// Requests the node's status. The node first waits briefly until its `App::revision` reaches
-    /// `revision`.
+    /// Requests the node's status. Before it responds, the node waits briefly for its
+    /// `App::revision` to reach `revision`.
     Status { revision: u64 },
     /// Requests the app's log lines. The map holds a cursor (a sequence number) for each node id. A
     /// node returns only the lines after its cursor.

@@ -38,9 +38,9 @@ pub struct SourcesDigest([u8; 16]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ComputationId(pub u64);
 
-/// Identifies the latest explicit invalidation of a result. It comes from the invalidation marker,
-/// because the deleted result's tombstone does not last. A later result overwrites the tombstone,
-/// or garbage collection removes it within seconds.
+/// Identifies the latest explicit invalidation of a result, by its invalidation marker. An
+/// invalidation also deletes the result, but that tombstone is too short-lived to serve this
+/// purpose: a later result overwrites it, or garbage collection removes it within seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastInvalidation(u64);
 
@@ -56,8 +56,8 @@ impl LastInvalidation {
         Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
     }
 
-    /// Whether the result was invalidated after `earlier` was read. If the marker has disappeared
-    /// since then, it has merely expired, which is not a new invalidation.
+    /// Whether the result was invalidated after `earlier` was read. A marker that has expired since
+    /// then does not count as a new invalidation.
     pub fn is_newer_than(self, earlier: Self) -> bool {
         self != earlier && self != Self::default()
     }

@@ -10,10 +10,10 @@
 //!    Hinted handoff, repair, partition handoff and recovery move entries like any other object.
 //! 2. A new sink receives an initial copy of the bucket. Adding the sink also raises the epoch
 //!    (configuration version) of every partition, which restarts the writes in progress. So the
-//!    sink misses no write. A finished write is part of the copy, and a restarted write creates an
+//!    sink misses no write: a finished write is part of the copy, and a restarted write creates an
 //!    entry for the sink.
-//! 3. The first live owner of a partition sends its entries to the sinks ([`delivery`]). It saves
-//!    the delivery [`progress`] as another stored object.
+//! 3. A partition's first live owner sends the partition's entries to the sinks ([`delivery`]). It
+//!    saves the delivery [`progress`] as another stored object.
 //! 4. An entry is *removable* once the saved progress shows that no sink needs it. Each owner
 //!    removes such entries independently, even if all other nodes are down. If a repair restores a
 //!    removed entry, the owner removes it again.

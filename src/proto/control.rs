@@ -143,8 +143,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Whether the session has not expired and has at most twice `SESSION_TTL` left. More remaining
-    /// time means that the clock was far ahead when the session was created.
+    /// Whether the session has not expired. A session with more than twice `SESSION_TTL` left is
+    /// invalid too, because the clock must have been far ahead when it was created.
     pub fn is_valid_at(&self, now_ms: u64) -> bool {
         let remaining_lifetime =
             std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
@@ -201,8 +201,8 @@ pub struct State {
     pub departure_count: u64,
     /// Set while the copying of partitions to new owners (handoff) is paused on all nodes.
     pub handoff_pause: Option<HandoffPause>,
-    /// The progress of the rolling upgrade to another release. The module [`stored`] serializes
-    /// this field and the fields below it, so the derived serializer skips them.
+    /// The progress of the rolling upgrade to another release. This field and those below it are
+    /// marked `serde(skip)`, because the module [`stored`] serializes them separately.
     #[serde(skip)]
     pub upgrade: Update,
     #[serde(skip)]
@@ -462,9 +462,9 @@ impl Applied {
     }
 }
 
-/// In older audit texts, this marker precedes a token's areas (the buckets and key prefixes that it
-/// is restricted to). Newer texts lack the marker, because they put the areas in curly quotes
-/// instead of backticks.
+/// In older audit texts, this marker precedes a token's areas (the buckets and key prefixes that
+/// the token is restricted to). Newer texts do not match it, because they put the areas in curly
+/// quotes instead of backticks.
 pub const TOKEN_AREAS_MARKER: &str = ", only in `";
 
 impl State {
@@ -615,9 +615,9 @@ impl State {
             }
 
             // Below format level 4, `sections.operations` (admin operations in progress) is not
-            // stored. A restarted node derives it from the entries that remain in the audit logs.
-            // To stay equal to such a node, a running node derives it again whenever entries are
-            // evicted. An eviction changes the log's anchor (the start of its hash chain).
+            // stored, and a restarted node rebuilds it from the audit logs. All nodes must have the
+            // same state, so a running node also rebuilds it whenever a log evicts entries. An
+            // eviction shows as a change of the log's anchor (the start of its hash chain).
             if self.level() < FormatLevel::FOUR
                 && anchors_before != (self.audit.anchor(), self.access_audit.anchor())
             {

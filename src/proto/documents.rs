@@ -7,8 +7,8 @@
 //!
 //! The history of all documents is *sealed* (immutable) up to one common time, `sealed_until_ms`.
 //! No command can change which version was in force at or before that time, so all nodes agree
-//! about that period. The only exception is [`DocumentCommand::ResetSeal`], which undoes the effect
-//! of wrong clocks.
+//! about that period. The only exception is [`DocumentCommand::ResetSeal`]. It moves that time (the
+//! *seal*) back after a wrong clock has pushed it into the future.
 
 use std::collections::BTreeMap;
 
@@ -38,8 +38,8 @@ pub const DOCUMENTS_MAX: usize = 64;
 /// versions. Every node holds them in memory.
 const IN_MEMORY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The maximum number of versions of all documents together. It allows ten changes a day for
-/// thirteen years. That many versions take about 5 MB of the control state, which Raft replicates
-/// to every node.
+/// thirteen years. That many versions take about 5 MB of the control state (the cluster metadata
+/// that Raft replicates to every node).
 const VERSIONS_MAX: usize = 50_000;
 /// How far in the past a requested start time may be. A start time within this tolerance is treated
 /// as "now", because a request takes time and clocks differ.
@@ -93,8 +93,8 @@ pub struct Draft {
     pub content: Option<Content>,
     /// When the version comes into force. `None` means at once.
     pub from_ms: Option<u64>,
-    /// The version number that the author has based the draft on (`If-Match`). It is 0 if the
-    /// author saw no version, and `None` if the author sent no `If-Match`.
+    /// The number of the version that the author last saw, from the `If-Match` header. It is 0 if
+    /// the author saw no version, and `None` if the header is missing.
     pub base_version: Option<u64>,
     pub author: String,
     /// When the draft was submitted.
@@ -278,10 +278,9 @@ impl Document {
         .then_some(current)
     }
 
-    /// Checks that the author has seen the version in force or the newest staged version.
-    /// `base_version` is the number that the author saw, and is required while a version is staged.
-    /// The author must know of a staged version, because it will override any change that starts
-    /// earlier.
+    /// Checks that `base_version`, the version that the author last saw, is either in force or the
+    /// newest staged version. `base_version` may be `None` only if no version is staged. This warns
+    /// the author of a staged version, which would later replace the author's change.
     fn check_base_version(
         &self,
         name: &str,
@@ -435,9 +434,9 @@ impl Documents {
         let was_staged = draft
             .from_ms
             .is_some_and(|requested_ms| requested_ms > now_ms);
-        // Advance the seal: to now if the version is staged, and otherwise to the version's start.
-        // A node uses the seal as the current time if its own clock is earlier. So an unstaged
-        // version is in force at once, even on a node whose clock is behind.
+        // A node whose clock is behind the seal uses the seal as the current time. So moving the
+        // seal to an unstaged version's start puts that version in force on every node at once. For
+        // a staged version, the seal moves only to `now_ms`.
         self.sealed_until_ms = if was_staged { now_ms } else { from_ms };
 
         let Draft {
@@ -552,8 +551,8 @@ impl Documents {
 
     /// Moves the seal back to `at_ms`, after a clock that was ahead has pushed it into the future.
     /// That clock may also have given a future start time to versions that were meant to start at
-    /// once. Their start moves back to `at_ms` too, so that they stay in force. A version with
-    /// `was_staged` keeps its start time, so it is staged again if that time is after `at_ms`.
+    /// once. Those start times move back to `at_ms` too, so that the versions stay in force. A
+    /// version that its author scheduled (`was_staged`) keeps its start time.
     fn reset_seal(&mut self, at_ms: u64) -> Applied {
         if !self.has_documents() {
             return Applied::Unchanged;

@@ -41,14 +41,14 @@ pub fn should_handle(due_ms: u64, now_ms: u64, is_primary: bool) -> bool {
         .is_some_and(|overdue_ms| is_primary || overdue_ms >= TAKE_OVER_AFTER_MS)
 }
 
-/// Tracks where the next search starts. This lets most searches skip the start of the index, which
-/// is slow to scan because it is full of tombstones.
+/// Tracks the due time at which the next search starts. Most searches can then skip the earlier
+/// index entries, which are mostly tombstones and slow to scan.
 #[derive(Debug, Default)]
 pub struct Cursor {
     start_ms: u64,
     last_full_search_ms: u64,
     last_search_ms: u64,
-    /// The times of the two searches just before and just after the clock's last forward jump.
+    /// The last forward jump of the clock, as the times of the searches before and after it.
     last_jump_ms: Option<(u64, u64)>,
 }
 

@@ -29,9 +29,9 @@ use ringfort_base::id::BucketId;
 mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
-/// The chunk size, which is part of the stored format. It is small because each slow download holds
-/// one chunk in memory. A small size also limits wasted reads. A scan in the storage engine reads
-/// one entry past the end of its bucket, and that entry can be a chunk.
+/// The chunk size, which is part of the stored format. It is small for two reasons. Each slow
+/// download holds one chunk in memory. And a scan of any bucket reads one entry past that bucket's
+/// end, so it may read a whole chunk needlessly.
 pub const CHUNK_BYTES: usize = 64 * 1024;
 /// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;
@@ -344,9 +344,9 @@ impl FileMetadata {
 }
 
 impl RetainedUpload {
-    /// Whether the retention has ended. A `since_ms` far in the future also counts as expired,
-    /// because it comes from a wrong clock. Without this rule, the upload would occupy space until
-    /// that time.
+    /// Whether the retention has ended. An upload whose `since_ms` is far in the future also counts
+    /// as expired. Such a time comes from a wrong clock, and would keep the chunks on disk too
+    /// long.
     fn has_expired(&self, now_ms: u64) -> bool {
         let retention_ms = if self.reason == RetentionReason::Uploading {
             UPLOAD_STALL_TIMEOUT_MS

@@ -4,9 +4,9 @@
 //! - the software versions that the hub offers;
 //! - the versions that the site has rolled back.
 //!
-//! The hub is not trusted. So this module limits how much of a response the site stores, and how
-//! many actions responses can trigger. The site never executes a response as a command. The crate
-//! `hub` contacts the hub and applies these rules.
+//! The hub is not trusted. So this module limits how much the site stores from the hub's responses,
+//! and how many bundles and mails the hub can trigger. The site never executes a response as a
+//! command. The crate `hub` contacts the hub and applies these rules.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -289,9 +289,9 @@ impl HubState {
             } else {
                 RequestStatus::Withdrawn
             };
-            // If the hub repeats a request that has expired on this site, restart its lifetime.
-            // This site's clock may have been wrong, and the hub expires requests by its own clock
-            // anyway.
+            // If the hub repeats a request that has expired on this site, restart its lifetime. The
+            // expiry may be due to a wrong clock here. The request still ends eventually, because
+            // the hub expires it too.
             if is_requested && record.status_at(at_ms) != RequestStatus::Open {
                 record.received_ms = at_ms;
             }
@@ -349,8 +349,8 @@ impl HubState {
 }
 
 /// Whether two times are less than 24 hours apart, in either direction. A wrong clock may have
-/// dated an entry far in the future. If only the past direction were checked, that entry would
-/// count towards the daily limits until its date had passed.
+/// dated an entry far in the future. Such an entry must not count towards the daily limits for all
+/// the time until that date.
 fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
     at_ms.abs_diff(now_ms) < DAY_MS
 }

@@ -7,9 +7,9 @@
 //! - A partition's *epoch* is the version of its list of owners.
 //! - A node's *view* is its copy of the cluster's configuration, which Raft replicates.
 //! - A node's *journals* are its write-ahead logs.
-//! - A partition's *purge floor* is a number that rises whenever tombstones are purged. An owner
-//!   refuses an object that was read under a lower floor, because the object could bring back
-//!   deleted values.
+//! - A partition's *purge floor* is the generation number of its latest tombstone purge. An owner
+//!   refuses an object that the sender read under a lower floor than the owner's. Such an object
+//!   could bring back deleted values whose tombstones are gone.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -150,10 +150,10 @@ pub enum Request {
     ReplicaSummary {
         key: WireKey,
     },
-    /// Requests the rows (keys with their objects) of many partitions, in key order. One epoch
-    /// cannot describe them all, so [`RequestFrame::epoch`] holds the version of the sender's
+    /// Requests the rows (keys with their objects) of many partitions, in key order. Each partition
+    /// has its own epoch, so [`RequestFrame::epoch`] instead holds the version of the sender's
     /// layout (the assignment of all partitions to owners). If a partition's epoch exceeds that
-    /// version, the sender's list of its owners is outdated.
+    /// version, the sender has an outdated list of that partition's owners.
     Rows(Box<rows::RowsRequest>),
     /// Requests the Merkle roots of these partitions. A root covers only the buckets that both
     /// nodes replicate. The number beside each partition is its epoch in the sender's view.
@@ -171,8 +171,9 @@ pub enum Request {
     /// journals now end before these positions, the sender has lost data. A starting node serves
     /// this request before any other kind.
     LastSeenPositions,
-    /// Asks which of these tombstones may be purged. Each is a key with its digest. The receiver
-    /// raises its purge floor to `purge_floor`, and refuses if its floor is already that high.
+    /// Asks which of these tombstones may be purged. Each is given as a key and its digest. The
+    /// receiver raises its purge floor to `purge_floor`, and refuses if its floor is already that
+    /// high.
     CheckTombstones {
         partition: PartitionId,
         purge_floor: u64,
@@ -244,9 +245,9 @@ pub enum Request {
         partition: PartitionId,
         range: Box<RangeChecksum>,
     },
-    /// Like [`Self::CallObject`], but the idempotency key is valid only for one caller and one
-    /// argument. The [`OnceScope`] holds their hashes. The receiver must run release 0.6.0 or later
-    /// (data format level 4).
+    /// Like [`Self::CallObject`], but binds the call's idempotency key to the caller and the
+    /// argument, whose hashes are in the [`OnceScope`]. The receiver must run release 0.6.0 or
+    /// later (data format level 4).
     ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
@@ -473,9 +474,9 @@ pub enum Notice {
     Exiting { reason: String },
     /// A status message about the replication to a second cluster (site).
     Site(Box<SiteBroadcast>),
-    /// Warns the receiver that its incarnation, a number that must rise with each restart, has gone
-    /// backwards. The payload is the higher incarnation that the receiver had in an earlier run.
-    /// Releases before 0.6.0 cannot decode this variant.
+    /// Warns the receiver that its incarnation number is lower than in an earlier run, although it
+    /// must rise with each restart. The payload is the earlier, higher number. Releases before
+    /// 0.6.0 cannot decode this variant.
     EarlierIncarnation(u64),
 }
 

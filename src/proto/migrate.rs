@@ -28,8 +28,8 @@ pub fn is_pending(state: &State) -> bool {
 }
 
 /// Attaches an audit record to `command`, like [`Command::with_audit`]. While the migration is
-/// pending, it uses [`Command::LegacyAudited`] instead. This is for offline tools, which may open a
-/// data directory that any release has written.
+/// pending, wraps `command` in [`Command::LegacyAudited`] instead. Offline tools need this
+/// function, because they may open a data directory that any release has written.
 pub fn with_audit(
     state: &State,
     command: Command,

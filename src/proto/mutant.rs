@@ -7,8 +7,8 @@
 /// - An *owner* is a node that holds a replica of a key.
 /// - *R* and *W* are the sizes of the read and write quorums.
 /// - A partition's *epoch* is a number that rises when its owners change.
-/// - A *purge* removes tombstones. It raises a number, the *purge floor*. Owners reject data that
-///   was read under a lower floor.
+/// - A *purge* removes tombstones, and raises a counter called the *purge floor*. Owners reject
+///   data that was read under a lower floor, because that data may include purged keys.
 /// - A *sink* delivers a bucket's change log to another system.
 /// - A *strong* key is linearizable, through Paxos. A *proposal* has a prepare round, in which the
 ///   owners *promise* a ballot, and an accept round.
@@ -18,13 +18,13 @@
 ///   under one key, its *row*.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// A write is acked with one owner too few.
+    /// A write is acked after only W - 1 owners have stored it.
     AckAtWMinusOne,
     /// A replica acks a write before its fsync.
     SkipTheFsync,
     /// A restarted node keeps its incarnation number, and so reuses the ids of its earlier writes.
     ReuseAnIncarnation,
-    /// A read is answered with one owner too few.
+    /// A read is answered after only R - 1 owners have responded.
     ReadAtRMinusOne,
     /// Reads ask a partition's new owners before those owners have copied its data.
     ReadOnlyTheNewLayout,
@@ -178,8 +178,8 @@ pub enum Mutant {
     TrimUnloggedVersions,
     /// A deleted strong key is purged although its outbox is not empty.
     PurgeWithAnOutbox,
-    /// The initial copy of a bucket to a new sink reads a strong key without running a proposal. So
-    /// an unfinished earlier proposal stays undecided.
+    /// While a bucket is first copied to a new sink, a strong key is read without running a
+    /// proposal. So an unfinished earlier proposal stays undecided.
     SinkCopySkipsProposal,
 }
 

@@ -3,7 +3,7 @@
 //! in the server, and `tests/sim/node/strong.rs` drives them in the simulator.
 //!
 //! 1. In the prepare round, a [`proposer`] asks the owners (the key's replicas) to promise a new
-//!    ballot. It takes the state with the highest accepted ballot.
+//!    ballot. From their responses, it takes the state with the highest accepted ballot.
 //! 2. In the accept round, the proposer applies its [`operation`]s to that state. It asks the
 //!    owners to accept the result, even if nothing changed.
 //! 3. Both rounds need a majority of the owners. During rebalancing a key has several lists of
@@ -11,7 +11,7 @@
 //!    also needs a quorum of the owners that have finished copying the data.
 //! 4. Every message carries two counters: the epoch, which rises when the owners change, and the
 //!    purge floor, which rises when tombstones are purged. An owner refuses a message if either
-//!    counter is outdated. It responds only with durable state.
+//!    counter is outdated. An owner responds only with durable state.
 //! 5. A [`read`] needs only one round if a quorum of owners hold the same accepted ballot and have
 //!    promised nothing since. The quorum is the same as for a prepare round.
 //! 6. After a proposal is chosen, its node holds a [`promise`]. This lets the node's next proposal

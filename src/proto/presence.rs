@@ -1,5 +1,5 @@
-//! Presence tracks which devices are online. A device announces itself under a presence id, which
-//! belongs to a bucket.
+//! Presence tracks which devices are online. Each device reports that it is online under a presence
+//! id, a name that belongs to a bucket.
 //!
 //! 1. A device renews its id periodically. The node that receives a renewal records it in its
 //!    in-memory [`table`].
@@ -29,19 +29,19 @@ pub const TTL_MS_MAX: u64 = 24 * 3_600_000;
 pub const TTL_MS_DEFAULT: u64 = 90_000;
 /// The most ids in one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
-/// The most ids that one device may renew, per bucket and node. Devices that share an access token
-/// share this limit. For them, it applies only once the bucket has [`IDS_FOR_SHARED_TOKENS_MAX`]
-/// ids.
+/// The most ids that one device may renew, per bucket and node. Devices with the same access token
+/// count as one device, but are limited only after the bucket reaches
+/// [`SHARED_TOKEN_LIMIT_THRESHOLD`] ids.
 pub const IDS_PER_DEVICE_MAX: u32 = 1000;
-pub const IDS_FOR_SHARED_TOKENS_MAX: usize = IDS_MAX / 8 * 7;
+pub const SHARED_TOKEN_LIMIT_THRESHOLD: usize = IDS_MAX / 8 * 7;
 /// The most buckets with presence enabled. Each uses one watch (change subscription) on every node.
 pub const BUCKETS_MAX: usize = 16;
 /// Once this many buckets have presence enabled, an unscoped device token (one with access to every
 /// bucket) cannot enable it for more.
 pub const BUCKETS_FOR_UNSCOPED_TOKENS_MAX: usize = BUCKETS_MAX / 8 * 7;
 
-/// The longest interval between a live node's responses to the other nodes' polls. So a node that
-/// stops responding may have kept accepting renewals for this long after its last response.
+/// A live node answers its peers' watch polls at least this often. So a node may have stayed up,
+/// and accepted renewals, for this long after its last answer.
 const RESPONSE_INTERVAL_MS: u64 = 1000;
 const ROWS_BUCKET_PREFIX: &str = "~presence-";
 const FORMAT_VERSION: u8 = 1;
@@ -86,7 +86,8 @@ impl PresenceClaim {
     }
 
     fn from_sibling(sibling: &Sibling) -> Option<Self> {
-        // Rows have no expiry, so any time will do.
+        // The store never expires these siblings (`ttl_ms` is enforced separately), so pass 0 as
+        // the current time.
         Self::decode(&sibling.live_value(0)?.1.0)
     }
 

@@ -34,8 +34,9 @@ pub const GROUP_NAME_BYTES_MAX: usize = 256;
 /// whole group.
 pub const GROUP_JOBS_MAX: usize = 256;
 pub const GROUP_BYTES_MAX: usize = 256 << 10;
-/// The most dead jobs that stay in their group's row. They may use up to [`GROUP_BYTES_MAX`], in
-/// addition to the live jobs. Older dead jobs move to the [`archive`].
+/// The most dead jobs that stay in their group's row. They have their own size limit of
+/// [`GROUP_BYTES_MAX`], separate from that of the live jobs. Older dead jobs move to the
+/// [`archive`].
 pub const GROUP_DEAD_JOBS_MAX: usize = 32;
 pub const ERROR_BYTES_MAX: usize = 1024;
 /// The key prefix of jobs that have no group.

@@ -40,9 +40,9 @@ pub fn refused_states_bucket(register_id: BucketId) -> String {
 /// backup.
 ///
 /// More tokens may have been issued after the backup, including by an earlier restore of the same
-/// backup. The floor must exceed those tokens, so it is at least the current Unix time in
-/// microseconds. That number grows faster than tokens are issued. Tokens stay below 2^53, so
-/// JavaScript represents them exactly.
+/// backup. To exceed those tokens, the floor is at least the current Unix time in microseconds,
+/// which grows faster than tokens are issued. That time is still below 2^53, so JavaScript
+/// represents the tokens exactly.
 pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
     saved_floor.max(wall_ms.saturating_mul(1000))
 }

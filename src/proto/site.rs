@@ -177,8 +177,8 @@ pub enum SiteCommand {
         /// The hash of the invite that this command consumes. Set only on the site that issued the
         /// invite.
         invite_hash: Option<[u8; 32]>,
-        /// Whether the other site had no link before this command. If so, the other site needs a
-        /// full copy of the data, even if this site never removed its own side of an earlier link.
+        /// Whether the other site had no link before this command. If so, it needs a full copy of
+        /// the data, even if this site still has a record of an earlier link to it.
         is_remote_unlinked: bool,
     },
     /// Removes the link and any unused invite.

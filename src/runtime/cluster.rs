@@ -328,7 +328,7 @@ impl Cluster {
     ) -> Option<Response> {
         let body = self.request_frame(request, timeout).encode();
         let frame = self
-            .send_request(to, Lane::Requests, body, timeout)
+            .send_request(to, Lane::Foreground, body, timeout)
             .await
             .ok()?;
         Some(frame.response)

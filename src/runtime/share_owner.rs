@@ -19,9 +19,9 @@ pub enum ShareOwner {
     /// therefore use the same share.
     Device(u64),
     Token(u64),
-    /// A signed-in user of the app's pages.
+    /// A signed-in user of the web app that the cluster hosts.
     User(u64),
-    /// An anonymous caller of the app's public pages, identified by the hash of its network
+    /// An anonymous caller of that web app's public pages, identified by the hash of its network
     /// address.
     Visitor(u64),
     AllVisitors,
@@ -78,7 +78,7 @@ fn with_prefix(prefix: u64, hash: u64) -> u64 {
 
 /// Whether `owner_id` belongs to a user or a visitor. An owner id is the number in a
 /// [`ShareOwner`], plus 1 to make it non-zero.
-pub fn is_browser_id(owner_id: u64) -> bool {
+pub fn is_user_or_visitor_id(owner_id: u64) -> bool {
     [USER_PREFIX, VISITOR_PREFIX].contains(&(owner_id.saturating_sub(1) >> HASH_BITS))
 }
 

@@ -258,7 +258,8 @@ struct Partition {
     /// Incremented when the index changes. A reader compares it before and after an index read, to
     /// avoid caching a stale value.
     index_change_count: u64,
-    /// The number of dots (write ids) that this node's actor has issued in this partition.
+    /// Incremented by every write to this partition, including remote changes and removals. The
+    /// next local write uses this value plus 1 as its dot's counter.
     dot_count: u64,
     /// Remote data with a lower floor is refused. See `proto::cluster::purge`.
     purge_floor: PurgeFloor,
@@ -278,15 +279,15 @@ struct Shared<I> {
     summaries: Summaries,
     index: I,
     /// The key ranges that the index may have lost.
-    gaps: Gaps,
+    lost_key_ranges: Gaps,
     damage: DamageTracker,
     change_feeds: feeds::Feeds,
     change_log_events: logs::ChangeLogEvents,
     field_indexes: Arc<fields::FieldIndexes>,
     /// Whether this node's actor (writer id) must stop writing, because the journal has refused a
-    /// write. This node has dropped that write, but another node may have received it. A version
-    /// supersedes all earlier versions by the same actor. So the actor's next version of the key
-    /// would replace the refused write on that other node, without including its changes.
+    /// write. This node has dropped the refused write, but a peer may have received it. The actor's
+    /// next version of the key would lack the refused write's changes. Yet it would replace that
+    /// write on the peer, because a version supersedes all earlier versions by the same actor.
     is_actor_blocked: AtomicBool,
     /// Whether the store's files were removed or renamed. A restart would then lose new writes.
     are_files_missing: AtomicBool,
@@ -352,8 +353,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// old actor remains in use.
     ///
     /// The node must call this before it drops keys. A new version supersedes all earlier versions
-    /// of the key by the same actor. So an actor must not write to a key once the node has dropped
-    /// the actor's earlier versions.
+    /// of the key by the same actor. If the old actor wrote to a dropped key, it would thus
+    /// supersede its earlier versions on other nodes without having read them.
     pub async fn renew_actor(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
@@ -632,11 +633,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.lock(partition).purge_floor.raise(floor)
     }
 
-    /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. For keys that
-    /// this node does not hold, remote data with a lower floor is refused at once. For other keys,
-    /// such data is refused only after the purge has removed a tombstone from this node's copy of
-    /// the partition.
-    pub fn agree_to_purge_floor(&self, partition: PartitionId, floor: u64) -> bool {
+    /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. The new floor
+    /// applies at once to keys that this node does not hold. It applies to all keys once the purge
+    /// removes its first tombstone on this node.
+    pub fn raise_purge_floor_tentatively(&self, partition: PartitionId, floor: u64) -> bool {
         self.shared.lock(partition).purge_floor.agree_to(floor)
     }
 

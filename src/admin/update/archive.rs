@@ -64,7 +64,7 @@ pub enum ReleaseError {
     #[error("the release could not be unpacked: {0}")]
     Unpack(#[source] io::Error),
     #[error("the file is release {release}, but it was offered as {expected}")]
-    NotAsOffered { release: String, expected: String },
+    VersionMismatch { release: String, expected: String },
 }
 
 /// Removes gzip layers that were added in transit. The innermost layer stays, because it carries

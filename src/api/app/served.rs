@@ -73,8 +73,8 @@ pub(super) async fn respond(
     Ok(response)
 }
 
-/// Adapts an error of [`respond`] to a request that may write. The app's handler has already run,
-/// so the error must not tell the client that nothing was changed.
+/// Rewrites an error of [`respond`] for a request that is not read-only. The app's handler has
+/// already run and may have written data, so the error must report the outcome as unknown.
 pub(super) fn after_handler_ran(problem: Problem) -> Problem {
     let detail = format!(
         "the app has handled the request, but its stream or file cannot be sent: {}",

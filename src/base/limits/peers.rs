@@ -53,8 +53,8 @@ pub const PEER_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for the messages that are already queued for a peer.
 pub const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a node runs its membership checks. The same tick measures how late the node's timers
-/// fire.
+/// How often a node runs its membership checks. The node also measures how late each tick fires, as
+/// an estimate of its timer lag.
 pub const MEMBERS_TICK: Duration = Duration::from_millis(250);
 
 /// How long the console caches a node's report of its internal state, for pages that refresh

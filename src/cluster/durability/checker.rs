@@ -38,9 +38,8 @@ const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The state of the durability task between its checks.
 pub struct DurabilityChecker {
     durability: Arc<Durability>,
-    /// A refill continues only after a contact with the Raft leader that is later than this time.
-    /// Before that contact, this node's control state (the metadata that Raft replicates) may be
-    /// stale.
+    /// A refill waits until this node has had contact with the Raft leader after this time. Until
+    /// then, the local control state (the metadata that Raft replicates) may be stale.
     leader_contact_required_after: Instant,
     loss_reported_at: Option<Instant>,
     safe_term_requested_at: Option<Instant>,
@@ -109,7 +108,7 @@ impl DurabilityChecker {
             };
             let response = durability
                 .cluster
-                .send_request(peer, Lane::Requests, frame.encode(), PEER_REQUEST_TIMEOUT)
+                .send_request(peer, Lane::Foreground, frame.encode(), PEER_REQUEST_TIMEOUT)
                 .await;
             match response {
                 Ok(ResponseFrame {
@@ -320,9 +319,9 @@ impl DurabilityChecker {
         };
 
         if !loss.has_refill_begun {
-            // The purge floors record which tombstone purges this node has agreed to. Clear them,
-            // because the data that survived the loss may be older than those purges. Also clear
-            // the list of merged partitions, so that every partition is pulled again.
+            // Clear the list of merged partitions, so that every partition is pulled again. Also
+            // clear the purge floors, which record the tombstone purges that this node has agreed
+            // to. The data that survived the loss may predate those purges.
             let clear_ring_state = |ring_state: &mut Marks| {
                 ring_state.merged_partitions.clear();
                 ring_state.purge_floors.clear();
@@ -387,9 +386,8 @@ impl DurabilityChecker {
     }
 
     /// Raises the fencing token counter of every register bucket (a set of locks). Each new lock
-    /// holder must get a higher token than all earlier holders. A partial refill copies from too
-    /// few replicas to be sure of the latest token, so the bucket could otherwise issue that token
-    /// again.
+    /// holder must get a higher token than all earlier holders. A partial refill may have missed
+    /// the latest token, so without the raise the bucket could issue that token again.
     async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {

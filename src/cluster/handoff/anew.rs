@@ -45,9 +45,9 @@ impl PartitionTransfer {
     /// stale object is replaced with the merge of those copies, or removed if no source has one.
     /// Each replacement is a single write, so a failing source cannot leave the key missing.
     ///
-    /// A bucket is skipped if this node may hold the only copy of an acknowledged write. The whole
-    /// partition is skipped if too few sources remain for a complete refill. Skipping may let a
-    /// deleted value reappear, but it loses no acknowledged value.
+    /// A bucket is skipped if this node does not own it, or may hold the only copy of an
+    /// acknowledged write. The whole partition is skipped if too few sources remain for a complete
+    /// refill. Skipping may let a deleted value reappear, but it loses no acknowledged value.
     pub(super) async fn replace_stale_objects(
         &self,
         sources: &MergeSources,
@@ -280,9 +280,10 @@ impl PartitionTransfer {
     }
 }
 
-/// Drops the keys that this node does not own, if their owners hold every acknowledged write. A
-/// refill does not update such keys, so a local copy may be a value that the owners have since
-/// deleted and purged. If this node became an owner again, anti-entropy would resurrect that value.
+/// Drops the keys that this node does not own, provided that their owners hold every acknowledged
+/// write. A refill does not update such keys, so they may be stale: the owners may have deleted a
+/// key and purged its tombstone. If this node became an owner again, anti-entropy would resurrect
+/// the key from the stale copy.
 pub(super) async fn drop_unowned_keys(
     handoff: &Arc<Handoff>,
     view: &View,

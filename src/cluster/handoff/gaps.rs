@@ -3,11 +3,11 @@
 //! serves all other keys meanwhile.
 //!
 //! A key counts as lost while a gap prevents this node from reading it. This node takes part in no
-//! quorum for a lost key, so the local copy does not change during the refill. Each key is copied
-//! from N-W+1 other owners (the sources), where N is the number of replicas and W the write quorum.
-//! An acknowledged write is missing from at most N-W owners, so at least one of these sources has
-//! it. The module `durability` applies the same rule to larger losses. If a bucket has no other
-//! owner, its gaps stay open until an operator accepts the loss.
+//! quorum for a lost key, so the local copy does not change during the refill. Each lost key is
+//! copied from N-W+1 other owners (the sources), where N is the number of replicas and W the write
+//! quorum. An acknowledged write is missing from at most N-W owners, so at least one of these
+//! sources has it. The module `durability` applies the same rule to larger losses. If a bucket has
+//! no other owner, its gaps stay open until an operator accepts the loss.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -115,7 +115,8 @@ impl GapRefiller {
     }
 
     /// Prepares to refill a gap: waits for writes in flight, and switches to a new actor (the
-    /// writer id in version vectors). One preparation covers `all_gaps`.
+    /// writer id in version vectors). This prepares `all_gaps` too, so later calls for those gaps
+    /// return at once.
     async fn prepare(&mut self, gap: &Gap, all_gaps: &[Gap]) -> Result<(), NodeError> {
         if self
             .prepared_gaps
@@ -192,9 +193,9 @@ impl GapRefill<'_> {
             .map(|key| key.as_ref().map(WireKey::from));
 
         loop {
-            // To get a listing, ask for a comparison with checksum zero, which stands for an empty
-            // range. The source responds with `Received` if its range is empty too. Otherwise it
-            // sends a page of digests (keys with their content hashes).
+            // List the source's keys by sending the checksum of an empty range, which is zero. If
+            // the source's range is empty too, it responds with `Received`. Otherwise the checksums
+            // differ, and it sends a page of digests (keys with their content hashes).
             let range = Box::new(RangeChecksum {
                 scope: scope.clone(),
                 after_key: after.take(),

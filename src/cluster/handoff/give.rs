@@ -3,8 +3,8 @@
 //!
 //! Each partition has an ordered list of owners, and a bucket with `n` replicas is stored on the
 //! first `n` of them. The new owner therefore receives only the buckets that it replicates (see
-//! `Assignment::sends_bucket`). To gain further buckets, it needs another change of the owner list,
-//! after which it requests the pages again.
+//! `Assignment::sends_bucket`). It can gain further buckets only through another change of the
+//! owner list, and then it requests the pages again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -51,10 +51,10 @@ impl Handoff {
     }
 
     /// Whether this node may serve pages. A node that has lost data still serves what it has left,
-    /// so that other nodes can recover from incomplete copies. But it first waits until the layout
-    /// records the loss, which raises the partition's epoch. A requester that is unaware of the
-    /// loss then sends an old epoch and is refused. So no requester mistakes the copy for a
-    /// complete one.
+    /// so that other nodes can recover from incomplete copies. No requester may mistake such a copy
+    /// for a complete one, so the node first waits until the layout records the loss. That raises
+    /// the partition's epoch, and a requester that is unaware of the loss is refused for its old
+    /// epoch.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_be_source(view, partition)

@@ -24,8 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The outcome of `Handoff::send_keys`, which sends objects for the receiver to merge with its
 /// copies. It covers only the leading keys that fit into one request.
 pub(crate) struct SendOutcome {
-    /// One flag per covered key. True if the receiver has merged the key, or if there was nothing
-    /// to send.
+    /// One flag per covered key. True if the key need not be sent again: the receiver has merged
+    /// it, or there was nothing to send.
     pub delivered: Vec<bool>,
     pub sent_bytes: u64,
 }
@@ -135,10 +135,10 @@ impl Handoff {
                 continue;
             }
 
-            // Read both values before the object. `purge_floor` rises with each tombstone purge,
-            // and lets the receiver refuse an object that was read before a purge. If `is_durable`
-            // is false, the object read below may still lack the missed write, so the hint is kept
-            // for another delivery.
+            // Read `purge_floor` and `is_durable` before the object. The floor rises with each
+            // tombstone purge, so the receiver can refuse an object that was read before a purge.
+            // If the key's last write is not durable yet, the object may lack that write, so the
+            // key does not count as delivered.
             let purge_floor = self.store.purge_floor(key.partition());
             let is_durable = self.store.is_durable(key);
 

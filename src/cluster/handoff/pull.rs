@@ -101,9 +101,8 @@ impl PullSlot<'_> {
 }
 
 impl PullTask {
-    /// Starts a pull. `previous_pull` is an earlier pull of the same partition, which is cancelled.
-    /// The new pull waits for the earlier one to finish its current page, and then waits for a
-    /// permit.
+    /// Starts a pull, and cancels `previous_pull`, an earlier pull of the same partition. The new
+    /// pull waits for the earlier one to finish its current page, and then waits for a permit.
     pub(super) fn spawn(
         transfer: PartitionTransfer,
         sources: MergeSources,
@@ -235,8 +234,8 @@ impl PartitionTransfer {
             }
         }
 
-        // Recording the finished pull takes two disk syncs, so release the permit first. Other
-        // pulls continue meanwhile, and the next save records all pulls that have finished by then.
+        // Release the permit, so that other pulls can run during the two disk syncs of the save
+        // below. Pulls that finish meanwhile queue up in `unsaved_merges`, and share the next save.
         drop(slot);
         let partition = self.partition;
         let highest_purged = self.handoff.store.highest_purged_timestamp(partition);
@@ -404,8 +403,8 @@ impl PartitionTransfer {
         }
     }
 
-    /// Sends a request to a source. Fails at once if the source has recently been unresponsive,
-    /// which saves each partition's pull from waiting for its own timeout.
+    /// Sends a request to a source. Returns `None` at once if the source has recently been
+    /// unresponsive, so that the pulls do not each wait for a timeout.
     pub(super) async fn send_request(
         &self,
         source: NodeId,

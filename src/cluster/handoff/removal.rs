@@ -159,8 +159,8 @@ impl Handoff {
     }
 }
 
-/// The number of removed buckets at the start of the last successful pass over all partitions.
-/// `None` until a pass has succeeded.
+/// The total number of removed buckets at the start of the last successful deletion pass. Another
+/// pass is due when that count changes. `None` until a pass has succeeded.
 #[derive(Default)]
 pub struct FinishedRemovals(Option<usize>);
 

@@ -237,10 +237,10 @@ impl Repair {
                 .transpose()
         });
 
-        // Include the buckets that the peer is about to own, not only those that both nodes own
-        // now. The reason is that the peer also sends this request to recover a key range that disk
-        // damage has destroyed. If a bucket were omitted, the peer would conclude that the bucket
-        // has no keys in that range.
+        // The peer also sends this request to recover a key range that disk damage has destroyed.
+        // If a bucket were omitted, the peer would conclude that the bucket has no keys in that
+        // range. So include the buckets that the peer is about to own, not only those that both
+        // nodes own now.
         let (local_node, assignment) = (self.cluster.identity.node, view.assignment(partition));
         let is_sent_to_peer = |bucket_id: &BucketId| {
             view.bucket_info(*bucket_id)

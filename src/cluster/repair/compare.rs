@@ -63,8 +63,9 @@ impl Comparison {
         let mut state_machine = ReplicaComparison::begin(mode, MonotonicTime::now().as_millis());
         while !state_machine.has_ended() && !self.repair.stopping.has_begun() {
             if let Some(effect) = state_machine.poll_effect() {
-                // Hold the permit for one effect only, so that a sleeping comparison does not block
-                // the others. The semaphore is never closed, so `acquire` cannot fail.
+                // The permits limit how many comparisons are active. Hold one for a single effect
+                // only, so that a sleeping comparison does not block the others. The semaphore is
+                // never closed, so `acquire` cannot fail.
                 let _permit = self.permits.acquire().await;
                 self.perform_effect(&mut state_machine, effect).await;
             } else {

@@ -109,9 +109,9 @@ impl Subsystem for Repair {
 }
 
 impl Repair {
-    /// Returns an alarm finding if a partition has long differed from another owner's copy. In each
-    /// pair of owners, one owner starts the comparisons. Only that owner raises the alarm, because
-    /// only its comparisons can distinguish a real difference from writes in flight.
+    /// Returns an alarm finding if a partition has long differed from another owner's copy. For
+    /// each pair of owners, only the one that starts the comparisons raises the alarm. The other
+    /// cannot distinguish a real difference from writes in flight.
     fn long_difference_finding(&self, local_node: Subject) -> Option<Finding> {
         let mut long_differing_pairs = self
             .comparison_ledger

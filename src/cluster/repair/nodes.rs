@@ -31,9 +31,8 @@ pub struct NodeConvergence {
     pub id: NodeId,
     pub name: String,
     pub verdict: AgreementVerdict,
-    /// The parts of the state in which the node differs from the majority of comparable nodes (see
-    /// `digested`). For stored data there is no majority rule: a mismatch with any other owner
-    /// counts.
+    /// The parts of the state in which the node differs from most nodes with the same `digested`
+    /// index. Stored data is the exception: it is listed if it differs from any other owner's copy.
     pub differs_in: Vec<Part>,
     /// The number of Raft log entries by which the node lags behind the most advanced node.
     #[serde(rename = "behind")]

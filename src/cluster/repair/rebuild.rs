@@ -65,9 +65,9 @@ impl MissingFilesRecovery {
     }
 
     /// Restarts this node, or returns the reason why it cannot restart yet. First, the node must be
-    /// eligible: the cluster can spare it, and its configuration is valid. Second, each peer must
-    /// pass a disk check that began after the node became eligible. `eligible_since` keeps that
-    /// time between calls.
+    /// eligible: the cluster can spare it, and its configuration is valid. `eligible_since`
+    /// remembers between calls when it became eligible. Second, each peer must pass a disk check
+    /// that began after that time.
     async fn try_restart(
         &self,
         eligible_since: &mut Option<Instant>,

@@ -63,9 +63,9 @@ pub struct ScrubProgress {
     pub last_mismatch: Option<String>,
 }
 
-/// The state of a full check, which verifies the checksums of all files. It is requested in two
-/// cases: when a chunk (a piece of a large value) is found damaged, and when a peer is about to
-/// recover its lost data from this node.
+/// The state of a full check, which verifies the checksums of all files. A full check is requested
+/// when a chunk (a piece of a large value) is found damaged. It is also requested when a peer is
+/// about to recover its lost data from this node.
 #[derive(Clone, Copy, Default)]
 enum FullCheck {
     #[default]
@@ -183,8 +183,8 @@ impl Scrubber {
         };
     }
 
-    /// Searches for the damaged table if a read error has suspended compactions
-    /// (`are_merges_suspended`). Resumes compactions if all tables are intact.
+    /// If a read error has suspended compactions (the store calls them merges), searches for the
+    /// damaged table and repairs it. Resumes compactions if all tables are intact.
     async fn check_after_failed_compaction(&self, last_checked_at: &mut Option<Instant>) {
         if !self.store.are_merges_suspended()
             || last_checked_at.is_some_and(|checked_at| checked_at.elapsed() < RETRY_DELAY)
@@ -319,8 +319,8 @@ impl Scrubber {
         partition: PartitionId,
         priority: Priority,
     ) -> Result<ScrubOutcome, NodeError> {
-        // An urgent scrub builds a Merkle tree that is needed soon. It skips the file checksums,
-        // which the next pass verifies.
+        // An urgent scrub skips the file checksums, because its result (a Merkle tree or a gap's
+        // extent) is needed soon. The next pass verifies them.
         if priority == Priority::Routine {
             self.check_tables(partition, priority).await?;
         }
@@ -348,9 +348,8 @@ impl Scrubber {
         }
 
         match self.salvage(damaged_tables.clone()).await {
-            // The salvage (rewrite) failed on another damaged table, which is not in
-            // `damaged_tables`. That can happen because a salvage opens all tables. Search all
-            // partitions for damaged tables, and try again.
+            // A salvage (rewrite) opens all tables, and this one failed on a damaged table that is
+            // not in `damaged_tables`. Search all partitions for damaged tables, and try again.
             Err(NodeError::Corrupt { .. }) => self.passed_checks.lock().clear(),
             salvage_result => return salvage_result,
         }

@@ -39,8 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::RESPONSE_TIMEOUT_MS / 2);
 /// The maximum number of tombstones in one purge request. With the longest keys they take 512 KiB.
 const BATCH_LEN_MAX: usize = 500;
-/// The maximum pause after a purge while the write load is high. The pause shrinks as the batch
-/// grows, and is zero after a full batch.
+/// The maximum pause after a batch of tombstones is purged under high write load. The larger the
+/// batch, the shorter the pause; a full batch has none.
 const BUSY_PAUSE_MS_MAX: usize = 2000;
 const JOURNAL_LOAD_WINDOW: Duration = Duration::from_secs(3);
 
@@ -99,8 +99,9 @@ enum PurgeResponse {
 
 impl Repair {
     /// Whether this node may start a purge now: it is the first owner, the partition is purgeable,
-    /// and all members are up. A node that has only just started purges nothing, because it cannot
-    /// tell yet which tombstones are still needed to deduplicate retried writes.
+    /// and all members are up. A node that has only just started purges nothing. Tombstones also
+    /// hold the operation ids that deduplicate retried writes, and such a node cannot tell yet
+    /// which ids have expired.
     fn may_start_purge(&self, view: &View, partition: PartitionId) -> bool {
         view.assignment(partition).current.owners.first() == Some(&self.cluster.identity.node)
             && !op_expiry_clock().has_just_started
@@ -386,8 +387,8 @@ impl Repair {
 
         if !page.tombstones.is_empty() {
             // A tombstone must stay until the linked cluster (a second site) has received it. Look
-            // up the unsent keys after reading the tombstones, or a newly written one could be
-            // missed.
+            // up the unsent keys last: in the opposite order, a tombstone written between the two
+            // reads would appear to have been sent.
             let unsent_keys = (self.find_unsent_tombstones)(start_row.key.partition());
             page.tombstones
                 .retain(|(key, _)| !unsent_keys.contains(key));
@@ -407,7 +408,10 @@ impl Repair {
     ) -> bool {
         // Raise the floor in memory first, so that a copy that was read under a lower floor cannot
         // resurrect a purged key.
-        if !self.store.agree_to_purge_floor(partition, purge_floor) {
+        if !self
+            .store
+            .raise_purge_floor_tentatively(partition, purge_floor)
+        {
             return false;
         }
 
@@ -433,9 +437,9 @@ impl Repair {
         purge_floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     ) -> Response {
-        // A node that has only just started would disagree on every tombstone, so it refuses the
-        // whole request. Unlike a normal response, a refusal costs no disk sync, and makes the peer
-        // retry sooner.
+        // A node that has only just started cannot agree to any tombstone (see `may_start_purge`).
+        // It refuses the whole request instead of responding with all flags false. That saves a
+        // disk sync, and makes the peer retry sooner.
         let is_ready = self.is_purgeable(view, partition) && !op_expiry_clock().has_just_started;
         if !is_ready || tombstones.len() > BATCH_LEN_MAX || purge_floor == u64::MAX {
             return Response::Refused(RefusalReason::Unavailable);
@@ -479,9 +483,8 @@ impl Repair {
     }
 
     /// Decides for each tombstone whether this node agrees to purge it. Each input is
-    /// `(key, fingerprint, whether this node owns the key)`. Returns one flag per tombstone, and
-    /// the highest timestamp among the owned tombstones that [`Self::agrees_to_purge`] accepted.
-    /// May block on disk I/O.
+    /// `(key, fingerprint, is_owned)`. Returns one flag per tombstone, and the highest timestamp
+    /// that [`Self::agrees_to_purge`] recorded. May block on disk I/O.
     fn check_tombstones(
         &self,
         partition: PartitionId,
@@ -507,7 +510,8 @@ impl Repair {
         agreement_flags.resize(tombstones.len(), false);
 
         // A tombstone must stay until the linked cluster (a second site) has received it. Look up
-        // the unsent keys after reading the tombstones, or a newly written one could be missed.
+        // the unsent keys last: in the opposite order, a tombstone written between the two reads
+        // would appear to have been sent.
         let unsent_keys = (self.find_unsent_tombstones)(partition);
         let agreement_flags = tombstones
             .iter()

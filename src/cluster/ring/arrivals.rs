@@ -31,9 +31,9 @@ impl RingView {
         }
     }
 
-    /// The number of partitions whose data is missing on one of their first three owners. Three is
-    /// only the default replica count. If the result is 0, a bucket with another count can still be
-    /// moving data, so callers fall back to counting transfers or partitions in transition.
+    /// The number of partitions whose data is missing on one of their first three owners. This
+    /// assumes the default of three replicas, so a bucket with another replica count may still be
+    /// moving data when the result is 0. Callers then count transfers or partitions in transition.
     fn partitions_missing_a_copy(&self) -> usize {
         let partitions = self.partitions.iter();
         partitions

@@ -58,7 +58,7 @@ pub struct Sighting {
 pub struct PresenceFilter {
     /// Only device ids that start with this text are listed.
     pub prefix: String,
-    /// The status to list: `online`, `departed`, or empty for all.
+    /// The statuses to list: `online` (which includes `Unknown`), `departed`, or empty for all.
     pub only: String,
     /// The device id at which the page starts.
     pub from: String,

@@ -99,7 +99,7 @@ impl Inner {
             return true;
         }
 
-        let mut branch_ballot = self.branch_ballot.lock().await;
+        let mut branch_ballot = self.divergence_marker_ballot.lock().await;
         let ballot = self.leader_ballot();
         if ballot.is_some() && *branch_ballot == ballot {
             return true;
@@ -168,8 +168,8 @@ impl Inner {
         Response::Diverged
     }
 
-    /// Responds with this node's log summary and buckets. The response also lists the buckets that
-    /// this node has created since its history diverged from the peer's.
+    /// Responds with this node's log summary and its buckets. The buckets created since its history
+    /// diverged from the peer's are also listed separately.
     pub(super) fn handle_compare_history(&self, peer_summary: &LogSummary) -> Response {
         let local_summary = self.client.log_summary();
         let state = Arc::clone(&self.state_view.borrow().state);

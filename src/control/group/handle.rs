@@ -71,9 +71,9 @@ fn unable_response(reason: impl ToString) -> Response {
 /// Whether `command` reports on a node other than the sender `from`. A node may report only on
 /// itself, for example its own addresses or data loss.
 ///
-/// An operator may act for any node, so a report is allowed if it is wrapped in an operator's
-/// command. The exception is `ClusterChange::ReportProgress`, which must always come from its own
-/// node.
+/// An operator may act for any node, so this returns false for a report that is wrapped in an
+/// operator's command. The exception is `ClusterChange::ReportProgress`, which must always come
+/// from the node that it describes.
 fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     if let Command::IfUnchanged { command, .. } = command {
         return is_report_for_another_node(command, from);

@@ -172,7 +172,8 @@ impl Inner {
         }
     }
 
-    /// Waits for a new leader, but only briefly, because the old leader may become reachable again.
+    /// Waits for a new leader, for at most one heartbeat interval. The caller then retries anyway,
+    /// because the old leader may be reachable again.
     async fn wait_for_new_leader(&self, previous_leader: Option<u64>, deadline: Instant) {
         let mut metrics = self.raft.metrics();
         let new_leader = metrics.wait_for(|metrics| {
@@ -229,9 +230,9 @@ impl Inner {
     /// Such a command takes the lock exclusively, so that the condition cannot change between the
     /// leader's check and the commit. Every logged command has therefore met its condition.
     ///
-    /// The repair of a damaged log relies on this guarantee. After a lost entry, the repair no
-    /// longer knows the exact state, so it cannot evaluate the conditions of later commands. It
-    /// drops those conditions, except for commands that create a resource.
+    /// The repair of a damaged log relies on this guarantee. If an entry is lost, the repair cannot
+    /// evaluate the conditions of later commands, because it lacks the exact state. So it applies
+    /// them unconditionally, except for commands that create a resource.
     async fn lock_resource(
         &self,
         command: &Command,

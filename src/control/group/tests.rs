@@ -139,7 +139,7 @@ fn journal_identity(node: u64) -> recovery::JournalIdentity {
         cluster: ClusterId(5),
         node: NodeId(node),
         generation: 0,
-        tag: node,
+        journal_id: node,
     }
 }
 
@@ -168,8 +168,8 @@ fn recovery_params(generation: u64, lost_nodes: &[u64]) -> Recovery {
     }
 }
 
-/// A large command that grows the log but not the state: each round replaces the CSV columns that
-/// the previous round set on bucket `a`.
+/// A large command that sets many CSV columns on bucket `a`. Each round replaces the previous
+/// round's columns, so repeating it grows the log but not the state.
 fn set_many_columns(round: u32) -> Command {
     let columns = (0..1500)
         .map(|i| format!("column {round} {i:040}"))

@@ -21,9 +21,9 @@ use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::election::ElectionAction;
 
 /// How often a follower sends `Request::LeaderContact`. The response has the leader's commit index
-/// and the time since a majority last confirmed the leader. The follower authorizes an operator's
-/// request only if its last response is at most two seconds old. It polls four times in that
-/// period, which tolerates three lost responses in a row.
+/// and the time since a majority last confirmed the leader. A follower authorizes an operator's
+/// request only if it has had such a response in the last two seconds. It polls four times in that
+/// period, so three responses in a row may be lost.
 const LEADER_CONTACT_INTERVAL: Duration = Duration::from_millis(500);
 /// The tick interval of an idle node. A follower is idle if its election timer cannot expire before
 /// the next tick. A leader is idle if it is not waiting for its disk.
@@ -138,8 +138,8 @@ impl Ticker {
             );
         }
 
-        // Use `IDLE_TICK_INTERVAL` only if the leader will still count as live at the end of that
-        // interval, so that the longer sleep delays no election.
+        // Sleep for `IDLE_TICK_INTERVAL` only if the election timer cannot expire during that time.
+        // The longer sleep then delays no election.
         let is_idle = leader.is_some()
             && group.vote_guard().may_vote()
             && *members != Members::with_sole_voter(group.local_id.0)
@@ -264,8 +264,8 @@ async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
         return;
     };
 
-    // A contact with the leader stays unconfirmed until this node has applied everything that the
-    // leader had committed at that time.
+    // The contact counts only once this node has applied everything that the leader had committed
+    // at that time. Until then, it waits in `contact.unconfirmed`.
     let mut contact = group.leader_contact.lock();
     let applied_end_index = group.next_index_to_apply();
     if applied_end_index >= commit_end_index {
@@ -274,9 +274,9 @@ async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
         .unconfirmed
         .is_none_or(|(_, required_index)| required_index <= applied_end_index)
     {
-        // The entries that the stored unconfirmed contact (if any) waited for are now applied.
-        // Confirm that contact, and store the new one. If every response replaced the stored
-        // contact, a node that always lags slightly would never confirm any.
+        // The waiting contact, if any, has had its entries applied. Confirm it, and let the new
+        // contact wait in its place. A contact is not replaced any earlier, because a node that
+        // always lags slightly would then never confirm one.
         let previous_contact_at = contact
             .unconfirmed
             .map(|(previous_contact_at, _)| previous_contact_at);

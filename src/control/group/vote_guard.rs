@@ -1,6 +1,6 @@
 //! The vote guard (`proto::cluster::durability::VoteGuard`) keeps a node from voting in Raft while
-//! it may have lost earlier votes or log entries, for example after a disk rollback. The crate
-//! `node` detects such a loss. It compares this node's journals (write-ahead logs) with the journal
+//! it may have lost earlier votes or log entries, for example after a disk rollback. To detect such
+//! a loss, the crate `node` compares this node's journals (write-ahead logs) with the journal
 //! positions that peers have recorded for this node.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,8 +43,8 @@ impl Group {
         statuses.values().map(|status| status.term + 1).max()
     }
 
-    /// Returns the voters that the peer with the newest log lists, without this node. Returns
-    /// `None` if no responding peer has a newer log than this node.
+    /// Returns the other voters, according to the peer with the newest log. Returns `None` if no
+    /// responding peer has a newer log than this node.
     pub async fn voters_from_newer_peer(&self, timeout: Duration) -> Option<BTreeSet<NodeId>> {
         let (voters, statuses) = self.poll_voters(timeout).await;
         let has_newer_peer = statuses
@@ -121,7 +121,8 @@ impl Inner {
         }
     }
 
-    /// Lifts the guard once this voter has caught up.
+    /// Lets a node that is catching up vote again, once its log has an entry from `safe_term` or
+    /// later.
     pub(super) fn update_vote_guard(&self) {
         let vote_guard = self.vote_guard();
         if matches!(vote_guard, VoteGuard::CatchingUp { .. }) {

@@ -57,9 +57,8 @@ impl OutgoingTransfers {
         let started_at = time::mono();
         let transfer_id = random_u64();
 
-        // Every request carries the cluster's generation (a number that each disaster recovery
-        // increases). Fragments carry the generation 0, because the peer checks only the generation
-        // of the reassembled request.
+        // The argument 0 is a placeholder for the cluster's generation (a number that each disaster
+        // recovery increases). The peer checks only the generation of the reassembled request.
         let encode = |request: Request| request.encode(0);
 
         let fragments: Vec<Vec<u8>> = (0..)

@@ -35,9 +35,9 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_HEARTBEAT_INTERVAL;
 use ringfort_base::time;
 
-/// The timeout of an append is three round trips, clamped to these bounds. Heartbeats measure the
-/// round-trip time, and always use the maximum. Otherwise, after the link slows down, they would
-/// time out and never update the measurement.
+/// The timeout of an append is three times the round-trip time, clamped to these bounds. Heartbeats
+/// always use the maximum, because they measure the round-trip time. With a shorter timeout, they
+/// would fail after the link slows down, and never update the measurement.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// The minimum timeout for sending the leader's log summary, which the peer checks for diverged
@@ -51,11 +51,12 @@ pub struct Network(pub Arc<RaftClient>);
 pub struct PeerConnection {
     peer_id: u64,
     client: Arc<RaftClient>,
-    /// The append with entries whose response openraft has not received yet. Heartbeats are not
-    /// stored here.
+    /// The last append, until openraft has received its response. Heartbeats (appends without
+    /// entries) are not stored here.
     pending_append: Option<PendingAppend>,
-    /// A peer's vote that supersedes this leader, taken from an append response. openraft may have
-    /// stopped waiting for that response, so the next call reports the vote.
+    /// Set if an append response shows that the peer has voted for a newer leader or candidate.
+    /// openraft may have stopped waiting for that response, so the next `append_entries` call
+    /// reports the vote.
     higher_vote: Arc<Mutex<Option<Ballot>>>,
 }
 

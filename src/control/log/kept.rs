@@ -126,8 +126,8 @@ impl LogCache {
     /// Handles a gap (missing entries) before the entry `index`. If the snapshot covers the gap,
     /// discards the entries before the gap and returns true.
     ///
-    /// Releases before 0.6.0 could leave such a gap: they wrote no `PurgeCheckpoint` record when
-    /// they started with a snapshot and an empty log.
+    /// Releases before 0.6.0 could leave such a gap. When they started with a snapshot and an empty
+    /// log, they wrote no `PurgeCheckpoint` record for the entries in the snapshot.
     fn skip_covered_gap(&mut self, index: u64) -> bool {
         let is_past_log_end = self.last_entry().is_none_or(|last| last.index < index);
         let is_covered = is_past_log_end
@@ -145,8 +145,8 @@ impl LogCache {
     /// Checks the log after a replay. Fails with `Corrupt` if entries are missing between the
     /// snapshot and the start of the log.
     ///
-    /// A log that ends before the snapshot's last entry is valid. Its entries are not purged here,
-    /// because openraft purges them later and thereby writes the `PurgeCheckpoint` record.
+    /// A log that ends before the snapshot's last entry is valid. Its obsolete entries are left for
+    /// openraft to purge, because only that purge writes a `PurgeCheckpoint` record.
     pub fn finish_replay(&mut self) -> Result<(), JournalError> {
         if index_after(self.last_purged) > index_after(self.last_in_snapshot) {
             let last_purged_index = index_after(self.last_purged) - 1;

@@ -24,7 +24,7 @@ impl StoreBuilder<RaftTypes, Log, StateMachine, TempDir> for TempStoreBuilder {
             cluster: ClusterId(5),
             node: NodeId(1),
             generation: 0,
-            tag: 9,
+            journal_id: 9,
         };
         let match_indexes = Arc::new(MatchIndexes::new(0));
         let on_fatal_error = Box::new(|error: &_| panic!("{error}"));

@@ -71,8 +71,8 @@ pub fn repair_member_if_damaged(
     Ok(Some((corruption, quarantine_dir)))
 }
 
-/// Returns the description of the last audit entry of `state`, in which a repair has listed its
-/// losses. Returns an empty list for a node with peers, because its repair loses nothing.
+/// Returns the losses of a finished repair, as the text of its audit entry (the last one in
+/// `state`). Returns an empty list for a node with peers, because its repair loses nothing.
 pub(super) fn recorded_losses(state: &State) -> Vec<String> {
     match state.audit.entries().next_back() {
         Some(entry) if other_members(state, None).len() <= 1 => vec![entry.description.clone()],
@@ -190,10 +190,10 @@ impl DamagedDirectory {
             RaftRecord::Committed(id) => {
                 self.last_committed = self.last_committed.max(Some(id));
 
-                // Mark the entries up to `id` as committed. An entry with a gap between it and this
-                // record is in doubt, because a lost record may have replaced it. Mark such an
-                // entry only if it has the same term and leader as `id`: a leader never replaces
-                // its own entries.
+                // Mark the entries up to `id` as committed. If the journal has a gap between an
+                // entry and this record, a lost record may have replaced the entry. Mark such an
+                // entry only if it has the same term and leader as `id`, because a leader never
+                // replaces its own entries.
                 for (_, salvaged_entry) in self.entries.range_mut(..=id.index).rev() {
                     if salvaged_entry.is_committed {
                         break;
@@ -299,9 +299,9 @@ impl DamagedDirectory {
         read_evidence: &EvidenceReader<'_>,
     ) -> Result<Vec<String>, JournalError> {
         // Read the last version of the layout (the assignment of partitions to nodes) that this
-        // node adopted. If `journal/marks` is damaged, use 0. The version matters only if the copy
-        // of the control state is missing, and `ringfort doctor` reports the damage in its next
-        // step.
+        // node adopted. If `journal/marks` is damaged, use 0. That is acceptable, because the
+        // version matters only if the copy of the control state is missing. `ringfort doctor`
+        // reports the damaged file in its next step.
         let adopted_layout_version = MarksFile::open(&self.journal_dir())
             .map_or(0, |marks| marks.read(|marks| marks.adopted_layout_version));
         let mut repair = SingleNodeRepair {
@@ -370,9 +370,9 @@ impl DamagedDirectory {
                 skipped_numbers,
             ));
 
-            // Skip the lost ids again, as `compensate_for_gap` did at the first gap. Since then,
-            // applied entries may have reset the fencing token counters to values that were already
-            // issued.
+            // Advance the id counters again, as `compensate_for_gap` did at the first gap. The
+            // entries applied since then may have reset the counters of fencing tokens to values
+            // that were already issued.
             state.skip_lost_ids(adopted_layout_version);
         }
 
@@ -408,7 +408,7 @@ impl DamagedDirectory {
 /// Applies the readable entries of a single node.
 struct SingleNodeRepair {
     snapshot: Snapshot,
-    /// The layout version that the node had adopted.
+    /// The last version of the partition layout that the node had adopted.
     adopted_layout_version: u64,
     /// The bucket numbers that lost entries may have issued. At the first gap, the repair advances
     /// the bucket counter past them, so that they are not reused. `None` until then.
@@ -525,9 +525,9 @@ impl SingleNodeRepair {
             return;
         }
 
-        // A full restore from a backup first marks the cluster as a restored copy. The mark stops
-        // the cluster from contacting the original cluster's external servers. The entry that set
-        // the mark may be lost, so set the mark again if it is missing after a restore.
+        // This entry may complete a full restore from a backup. Such a restore first marks the
+        // cluster as a restored copy, so that it does not contact the original cluster's external
+        // servers. The entry that set the mark may be lost, so set it again if it is missing.
         if new_state.sections.last_full_restore_ms > old_state.sections.last_full_restore_ms
             && !new_state.is_restored_copy()
         {
@@ -574,9 +574,9 @@ fn adopt_orphaned_buckets(
         )
     }));
 
-    // Suspend the deployed app. The state of the app's objects may be in one of the adopted
-    // buckets, whose names are new. A running app would not find that state, and would recreate
-    // every object with an empty state.
+    // Suspend the deployed app (the customer's program that the cluster runs). Its stateful objects
+    // may be stored in a recreated bucket, which now has a new name. A running app would not find
+    // them, and would start every object again with an empty state.
     if !adopted_buckets.is_empty() && state.sections.app.active_version().is_some() {
         state.sections.site_app_state.is_suspended = true;
     }

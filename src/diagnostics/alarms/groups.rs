@@ -27,7 +27,7 @@ pub(super) fn describe_groups(groups: &[RefusalView], state: &State) -> String {
         }
     }
 
-    let omitted_groups_note =
+    let omitted_causes_note =
         causes
             .len()
             .checked_sub(CAUSES_DESCRIBED_MAX + 1)
@@ -39,7 +39,7 @@ pub(super) fn describe_groups(groups: &[RefusalView], state: &State) -> String {
         .take(CAUSES_DESCRIBED_MAX)
         .map(|(cause, count, group)| describe_refusals(&cause, count, group));
     descriptions
-        .chain(omitted_groups_note)
+        .chain(omitted_causes_note)
         .collect::<Vec<_>>()
         .join(" ")
 }

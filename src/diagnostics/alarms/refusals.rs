@@ -13,15 +13,15 @@ use ringfort_proto::resource::ResourceKind;
 
 impl Alarms {
     /// Reports that a high percentage of requests is refused, or that some requests keep being
-    /// refused. Each item of `failing_groups` summarizes the recurring refusals with one error
+    /// refused. Each item of `recurring_refusals` is a group of refusals that have the same error
     /// code, token and bucket.
     pub(super) fn refused_requests_finding(
         &self,
-        failing_groups: &[RefusalView],
+        recurring_refusals: &[RefusalView],
     ) -> Option<Finding> {
         let state = self.control.state();
         let refused_share = self.refusals.alarming_refused_share();
-        let (code, fault) = match (&refused_share, failing_groups.first()) {
+        let (code, party_at_fault) = match (&refused_share, recurring_refusals.first()) {
             (Some(refused_share), _) => (refused_share.code, refused_share.cause),
             (None, largest_group) => (largest_group?.code.as_str(), RefusalCause::Client),
         };
@@ -31,8 +31,8 @@ impl Alarms {
         } else {
             String::new()
         };
-        let groups_description =
-            (!failing_groups.is_empty()).then(|| groups::describe_groups(failing_groups, &state));
+        let groups_description = (!recurring_refusals.is_empty())
+            .then(|| groups::describe_groups(recurring_refusals, &state));
         let cause_sentences: Vec<String> = groups_description
             .into_iter()
             .chain(
@@ -45,13 +45,13 @@ impl Alarms {
         let finding = self.local_finding(
             Code::RequestsRefused,
             cause_sentences.join(" ") + &dominant_client_text,
-            advice(code, fault),
+            advice(code, party_at_fault),
         );
         let removed_bucket_name = refused_share
             .as_ref()
             .and_then(|refused_share| removed_bucket(refused_share, &state));
         Some(
-            groups::add_facts(finding, failing_groups, &state)
+            groups::add_facts(finding, recurring_refusals, &state)
                 .with_resources(removed_bucket_name.map(|name| ResourceKind::Bucket.named(name))),
         )
     }
@@ -74,8 +74,8 @@ fn refusal_reason(refused_share: &RefusedShare, state: &State) -> Option<String>
 }
 
 /// Returns the name of the requested bucket, if the requests were refused because it was removed.
-/// Returns `None` if the bucket never existed. The [`groups`] module reports recurring requests for
-/// a bucket that never existed.
+/// Returns `None` for a bucket that never existed; the [`groups`] module reports that case if it
+/// recurs.
 fn removed_bucket<'m>(refused_share: &'m RefusedShare, state: &State) -> Option<&'m str> {
     refused_share
         .code_stats
@@ -120,8 +120,8 @@ fn describe_share(refused_share: &RefusedShare, state: &State) -> String {
     )
 }
 
-fn advice(code: &str, fault: RefusalCause) -> &'static str {
-    match (code, fault) {
+fn advice(code: &str, party_at_fault: RefusalCause) -> &'static str {
+    match (code, party_at_fault) {
         ("busy" | "too_slow", _) => {
             "Find the busiest clients, spread their load over more machines, or add one."
         }

@@ -149,7 +149,7 @@ fn repair_control_journal(
         cluster: identity.cluster,
         node: identity.node,
         generation: 0,
-        tag,
+        journal_id: tag,
     };
     let backup_path = unused_sibling_path(&control_dir);
 

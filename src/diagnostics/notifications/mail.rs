@@ -75,9 +75,8 @@ impl From<SendError> for NodeError {
 /// One mail carries at most this many bytes of a file. Even after base64 encoding, the mail stays
 /// below the 10 MB that most relays accept.
 const MAIL_PART_BYTES_MAX: usize = 7 * 1000 * 1000;
-/// The minimum part size when a bundle is split over several mails. With this size, even the
-/// largest bundle has fewer than 1,000 parts. The minimum applies even if the relay announces a
-/// lower size limit.
+/// The minimum part size when a bundle is split over several mails. It keeps even the largest
+/// bundle below 1,000 parts, and applies even if the relay announces a lower size limit.
 const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
 /// When a machine takes over the mailing of alarms, it mails the alarms that began at most this
 /// long ago. The machine that had this role before may have missed them.
@@ -211,11 +210,11 @@ impl Mailer {
             None => 1..=part_count,
         };
         for part_number in part_numbers {
-            let sender_options = options.clone();
+            let compose_options = options.clone();
             let bundle = Arc::clone(&bundle);
             let compose_part = move || {
                 Ok(bundle_mail_part(
-                    &sender_options,
+                    &compose_options,
                     &bundle,
                     part_bytes,
                     part_number,
@@ -275,9 +274,9 @@ impl Mailer {
             .retain(|_, (_, bundle_id)| self.bundles.get(bundle_id).is_ok());
     }
 
-    /// Queues the digest mails. The hosted app (the customer's deployed code) can define alarms,
-    /// which its stateful objects raise. A digest lists the objects that have raised one such
-    /// alarm.
+    /// Queues the digest mails that are due. The hosted app (the customer's deployed code) can
+    /// define its own alarms. Each digest covers one of these alarms, and lists the app's object
+    /// instances that have raised it.
     async fn queue_digests(
         &self,
         options: &MailOptions,

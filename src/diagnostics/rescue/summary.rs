@@ -207,7 +207,7 @@ impl StoppedNodeDir {
             means: cause.explanation().to_owned(),
             steps: steps
                 .map(|step| StepView {
-                    words: step.words.to_owned(),
+                    words: step.instruction.to_owned(),
                     command: fill_placeholders(step.command),
                 })
                 .collect(),

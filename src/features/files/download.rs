@@ -73,7 +73,7 @@ pub struct Download {
 /// Pairs of a chunk's key and its content. The content is `None` if this node lacks the chunk.
 type LocalChunks = Vec<(IndexKey, Option<Bytes>)>;
 
-fn body_of(object: Option<Arc<Object>>) -> Option<Bytes> {
+fn chunk_content(object: Option<Arc<Object>>) -> Option<Bytes> {
     Some(object?.siblings.first()?.live_value(0)?.1.0.clone())
 }
 
@@ -197,7 +197,7 @@ impl Download {
                 let read_chunk = |key: IndexKey| {
                     (
                         key.clone(),
-                        files.store.read_bulk(&key).ok().and_then(body_of),
+                        files.store.read_bulk(&key).ok().and_then(chunk_content),
                     )
                 };
                 Ok(keys.into_iter().map(read_chunk).collect())
@@ -226,7 +226,7 @@ impl Download {
             let read_result = Box::pin(self.files.kv.read_key(&key, None)).await;
             drop(permit);
             match read_result {
-                Ok(object) => break body_of(object),
+                Ok(object) => break chunk_content(object),
                 Err(NodeError::Corrupt { .. }) => break None,
                 Err(error) => retry_backoff.wait_or_give_up(error).await?,
             }
@@ -262,7 +262,8 @@ impl Download {
     ) -> Result<Option<Bytes>, NodeError> {
         let mut chunk = None;
         let take_first = |visited_key: &[u8], object: &Object| {
-            chunk = body_of((visited_key == key.user_key()).then(|| Arc::new(object.clone())));
+            chunk =
+                chunk_content((visited_key == key.user_key()).then(|| Arc::new(object.clone())));
             false
         };
         let range = forward_range(key.user_key(), "");

@@ -396,7 +396,7 @@ impl QueryRun<'_> {
             };
             // `Lane::Requests` is the channel to the peer for requests that a client waits for.
             let reply = cluster
-                .send_request(node, Lane::Requests, frame.encode(), timeout)
+                .send_request(node, Lane::Foreground, frame.encode(), timeout)
                 .await
                 .map_err(|_no_response| None)?;
             (reply.response, reply.view_index)

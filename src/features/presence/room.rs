@@ -10,8 +10,8 @@ use ringfort_base::time::MonotonicTime;
 use ringfort_proto::control::Command;
 use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::{
-    BUCKETS_FOR_UNSCOPED_TOKENS_MAX, BUCKETS_MAX, IDS_FOR_SHARED_TOKENS_MAX, IDS_MAX,
-    IDS_PER_DEVICE_MAX,
+    BUCKETS_FOR_UNSCOPED_TOKENS_MAX, BUCKETS_MAX, IDS_MAX, IDS_PER_DEVICE_MAX,
+    SHARED_TOKEN_LIMIT_THRESHOLD,
 };
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
@@ -44,7 +44,7 @@ impl TrackedBucket {
         }
 
         if let Some(quota) = quota
-            && (quota.is_single_client() || present_count >= IDS_FOR_SHARED_TOKENS_MAX)
+            && (quota.is_single_client() || present_count >= SHARED_TOKEN_LIMIT_THRESHOLD)
         {
             let caller_id_count = local_leases.id_count_of(quota.owner_id());
             if caller_id_count >= IDS_PER_DEVICE_MAX {

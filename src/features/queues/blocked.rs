@@ -76,7 +76,7 @@ impl BlockedGroup {
                 "In one group, {} jobs wait behind a job that was put at {enqueued_at} and {reason} {blocked_until}.",
                 self.blocked_count
             ),
-            to_do: remedy.to_owned(),
+            advice: remedy.to_owned(),
         }
     }
 }

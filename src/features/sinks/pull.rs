@@ -1,6 +1,7 @@
-//! Serves pull consumers: clients that fetch a sink's events in batches and then confirm them. Each
-//! event is an entry of a bucket's change log. Each partition of a log has one *delivering node*,
-//! which hands out that partition's entries.
+//! A sink delivers the changes of buckets to an external system. This module serves pull consumers:
+//! clients that fetch a sink's events in batches and then confirm them. Each event is an entry of a
+//! bucket's change log. Each partition of a log has one *delivering node*, which serves that
+//! partition's entries.
 //!
 //! A consumer may call any node. That node collects a batch from the delivering nodes. Each
 //! delivering node leases (reserves) its part of the batch in memory. The batch id encodes the list
@@ -40,7 +41,7 @@ const WAIT_MAX: Duration = Duration::from_secs(300);
 const LEASE_MIN: Duration = Duration::from_secs(1);
 const LEASE_MAX: Duration = Duration::from_secs(3600);
 /// The most log entries that [`SinkService::keys_unsent_to_site`] reads for one partition.
-const WAITING_KEYS_MAX: usize = 10_000;
+const UNSENT_ENTRIES_SCAN_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, Copy)]
 pub struct PullOptions {
@@ -468,9 +469,9 @@ impl SinkService {
         }
 
         if sink_name == SITE_SINK_NAME {
-            // Skip `fill_in_map_records`, which reads the current values of keys in `map` buckets.
             // This internal sink replicates to a linked cluster, and reads each key's current value
-            // itself.
+            // itself. So it does not need `fill_in_map_records`, which reads the current values of
+            // keys in `map` buckets.
             return changes
                 .into_iter()
                 .map(|(entry, _, change)| (entry, change))
@@ -550,8 +551,8 @@ impl SinkService {
             )
         }));
 
-        // Save the progress even if this confirmation is a repeat and recorded nothing. Success
-        // must always mean that the progress is durable.
+        // Save the delivery progress even if this confirmation is a repeat and recorded nothing.
+        // `Done` must always mean that the progress is durable.
         if self.save_progress().await {
             SinkResponse::Done
         } else {
@@ -594,9 +595,12 @@ impl SinkService {
         }
     }
 
-    /// Returns the keys in `partition` that have changes waiting for the second site (a linked
-    /// cluster), according to this node's log. Returns `None` if there are too many such keys, or
-    /// if they are not known yet. Blocks the thread.
+    /// Returns the keys in `partition` whose changes have not been sent to the second site (a
+    /// linked cluster), according to this node's log. Blocks the thread.
+    ///
+    /// Returns `None` if there are too many unsent entries, or if they cannot be determined now.
+    /// That is the case, for example, during a full copy, which adds all keys of the bucket to the
+    /// log.
     pub(crate) fn keys_unsent_to_site(
         &self,
         bucket: &str,
@@ -613,14 +617,14 @@ impl SinkService {
             return Some(BTreeSet::new());
         };
 
-        let is_copy_finished = state
+        let is_full_copy_finished = state
             .sink(SITE_SINK_NAME)
             .ok()?
             .feeds
             .get(bucket)?
             .copy_cursor
             .is_none();
-        if !is_copy_finished || !self.is_backlog_loaded.load(Ordering::Acquire) {
+        if !is_full_copy_finished || !self.is_backlog_loaded.load(Ordering::Acquire) {
             return None;
         }
 
@@ -640,10 +644,10 @@ impl SinkService {
             ids.extend(
                 undelivered
                     .iter()
-                    .take(WAITING_KEYS_MAX + 1)
+                    .take(UNSENT_ENTRIES_SCAN_MAX + 1)
                     .map(|number| EntryId { segment, number }),
             );
-            if ids.len() > WAITING_KEYS_MAX {
+            if ids.len() > UNSENT_ENTRIES_SCAN_MAX {
                 return None;
             }
         }

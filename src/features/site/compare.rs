@@ -77,9 +77,10 @@ impl SiteService {
         })
     }
 
-    /// Asks the other site to run the comparison, and waits for the result. This site cannot open a
-    /// connection to the other site. So the request is broadcast to this cluster's nodes, and
-    /// whichever node gets the other site's next status report includes the request in its reply.
+    /// Asks the other site to run the comparison, and waits for the result. Used when only the
+    /// other site can open connections. That site periodically sends a status report to one of this
+    /// cluster's nodes, and the request travels in the reply. Any node may receive the report, so
+    /// the request is broadcast to all nodes.
     async fn request_comparison(&self) -> Result<Vec<BucketDiff>, NodeError> {
         let request_id = random_u64();
         let started_at = time::mono();

@@ -29,7 +29,7 @@ const LEASE_MAX: Duration = Duration::from_secs(3600);
 const STALLED_BATCHES_MAX: u32 = 8;
 /// How long the error for withheld keys is reported. The keys are retried within this time, so the
 /// error stays visible for as long as they keep failing.
-const WITHHELD_ERROR_TTL: Duration = Duration::from_secs(10);
+const WITHHELD_KEYS_ERROR_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct LinkFlow<'s> {
     site: &'s SiteService,
@@ -39,15 +39,16 @@ pub(super) struct LinkFlow<'s> {
     /// The lease duration for the next log batch. It is a multiple of the previous batch's transfer
     /// time, so that a lease does not expire on a slow connection.
     lease_duration: Duration,
-    /// The other site's purge floors from its last reply. They show how far it had purged
-    /// tombstones, and are sent back with each object batch. If that site has purged more
-    /// tombstones since, it requests the affected keys again, because a value read before the purge
-    /// could revive a deleted key. Used only when sending.
+    /// The other site's purge floors, from its last reply. Used only when sending. A purge floor is
+    /// a per-partition counter that rises when tombstones are garbage-collected.
+    ///
+    /// Each object batch echoes these floors. If a floor has risen in the meantime, the other site
+    /// requests the affected keys again. A value read before the purge could revive a deleted key.
     remote_purge_floors: Option<SitePurgeFloors>,
     /// The id of the log batch that the next fetch confirms. Used only when receiving.
     unconfirmed_batch_id: Option<String>,
     /// When and why keys were last withheld.
-    last_withheld_error: Option<(Instant, String)>,
+    last_withheld_keys_error: Option<(Instant, String)>,
 }
 
 /// Counts the consecutive stalled object batches within one log batch.
@@ -98,14 +99,14 @@ impl<'s> LinkFlow<'s> {
             lease_duration: LEASE_MIN,
             remote_purge_floors: None,
             unconfirmed_batch_id: None,
-            last_withheld_error: None,
+            last_withheld_keys_error: None,
         }
     }
 
     pub(super) fn withheld_keys_error(&self) -> Option<String> {
-        self.last_withheld_error
+        self.last_withheld_keys_error
             .as_ref()
-            .filter(|(withheld_at, _)| withheld_at.elapsed() < WITHHELD_ERROR_TTL)
+            .filter(|(withheld_at, _)| withheld_at.elapsed() < WITHHELD_KEYS_ERROR_TTL)
             .map(|(_, reason)| reason.clone())
     }
 
@@ -202,9 +203,9 @@ impl<'s> LinkFlow<'s> {
         failures
     }
 
-    /// Sends one object batch, and returns the keys that the other site requests again. If the
-    /// batch may have been too large for the connection, shrinks later batches and clears
-    /// `remote_purge_floors`. Clearing that field ends the loop in `send_keys`.
+    /// Sends one object batch, and returns the keys that the other site requests again. If the call
+    /// fails and the batch's size may be the cause, shrinks later batches. It then also clears
+    /// `remote_purge_floors`, which ends the loop in `send_keys`.
     async fn deliver(
         &mut self,
         purge_floors: SitePurgeFloors,
@@ -349,9 +350,10 @@ impl<'s> LinkFlow<'s> {
         let started_at = time::mono();
         let reply = self.connection.call(call).await;
         match &reply {
-            // A response to this fetch was lost, perhaps because it was too large, and a retry
-            // succeeded. Shrink the batches anyway. The retry proves nothing about the size: its
-            // reply may be empty, because the changes in the lost response are still leased.
+            // The fetch succeeded only on a retry, after a response was lost. That response may
+            // have been too large, so shrink the batches. The retry's success does not show that
+            // the size is fine: its reply may be empty, because the changes in the lost response
+            // are still leased.
             Ok(Reply::Objects { .. }) if self.connection.has_lost_response => {
                 self.unconfirmed_batch_id = None;
                 self.shrink_batches(entries_max);
@@ -408,7 +410,7 @@ impl<'s> LinkFlow<'s> {
         let Some(error) = failures.error else {
             return Ok(());
         };
-        self.last_withheld_error = Some((time::mono(), error.to_string()));
+        self.last_withheld_keys_error = Some((time::mono(), error.to_string()));
         if failures.keys.len() >= key_count {
             Err(error)
         } else {

@@ -100,7 +100,7 @@ impl Subsystem for Sources {
     fn gauges(&self) -> Vec<Gauge> {
         let state = self.control.state();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let [attempt_count, written_row_count] = [&self.finished_attempts, &self.rows_written]
+        let [attempt_count, written_row_count] = [&self.finished_attempts, &self.rows_changed]
             .map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge(

@@ -223,7 +223,7 @@ impl Sources {
     /// Records the metrics for a finished attempt of the source `name`.
     fn record_metrics(&self, name: &str, counts: Counts) {
         self.finished_attempts.fetch_add(1, Ordering::Relaxed);
-        self.rows_written.fetch_add(
+        self.rows_changed.fetch_add(
             counts.added + counts.changed + counts.removed,
             Ordering::Relaxed,
         );

@@ -1,6 +1,7 @@
 //! Stores *foreign* objects, which come from a backup or from a linked cluster at a second site. An
-//! *object* is a key's whole stored state, with its causal history. Each is merged into the copies
-//! on a write quorum of the key's owners (replicas). This node need not be an owner.
+//! *object* is a key's whole stored state, with its causal history. Each object is sent to the
+//! key's owners (replicas), and a write quorum must merge it into their copies. This node need not
+//! be an owner.
 
 use std::collections::BTreeMap;
 
@@ -27,9 +28,9 @@ const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 pub struct ForeignObject {
     pub key: IndexKey,
     pub object: Object,
-    /// The partition's *purge floor* is a number that rises with each tombstone purge. This is its
-    /// value in this cluster just before the object was read from its source. An owner with a
-    /// higher floor refuses the object, because the merge could resurrect a deleted value.
+    /// This cluster's purge floor for the partition, taken just before the object was read from its
+    /// source. The floor rises with each tombstone purge. An owner with a higher floor refuses the
+    /// object, because the merge could resurrect a deleted value.
     pub purge_floor: u64,
 }
 
@@ -229,7 +230,7 @@ impl Keys {
                 && let Ok(reply) = cluster
                     .send_request(
                         owner,
-                        Lane::Requests,
+                        Lane::Foreground,
                         frame.encode(),
                         REPLICA_RESPONSE_TIMEOUT,
                     )

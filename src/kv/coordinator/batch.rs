@@ -216,7 +216,7 @@ impl WriteBatch {
         for owner in owners {
             let response = self.kv.0.cluster.send_request(
                 owner,
-                Lane::Requests,
+                Lane::Foreground,
                 &body,
                 REPLICA_RESPONSE_TIMEOUT,
             );

@@ -1,5 +1,5 @@
-//! Collects requests into batches. The first request opens a batch, and that request's caller must
-//! start the batch. Later requests join the batch until it starts.
+//! Collects requests into batches. The caller that adds the first request opens a batch, and must
+//! later start it. Later requests join the batch until it starts.
 //!
 //! Sending a message costs as much as handling several requests. So, as in a group commit, a batch
 //! waits until most of the recently active clients have added a request. A single client does not
@@ -18,8 +18,8 @@ use ringfort_base::tasks::request_queue;
 /// The maximum number of batches that run at once. The next batch collects more requests while it
 /// waits for a permit.
 const CONCURRENT_BATCHES_MAX: usize = 2;
-/// The longest time that a batch waits for a permit and for more requests. The limit keeps one
-/// batch with a slow replica from delaying later batches.
+/// The longest time that a batch waits for more requests and for a permit. After that it starts
+/// without a permit, so that batches stuck on a slow replica do not block it.
 const WAIT_MAX: Duration = Duration::from_millis(2);
 /// A batch waits for at most this many requests. That is enough to amortize the cost of its
 /// messages.

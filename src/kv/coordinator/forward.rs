@@ -24,7 +24,7 @@ use ringfort_runtime::cluster::transport::{BoxedFuture, Lane, NoResponse};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
-/// The result of trying the owners one after the other, under one view of the cluster.
+/// The result of trying the owners one after the other, all with the same view.
 enum AttemptResult {
     Finished(Result<CompletedWrite, NodeError>),
     /// The owners refused because their views are newer. The value is the highest of their view
@@ -232,7 +232,7 @@ impl ForwardAttempt<'_> {
             self.kv
                 .0
                 .cluster
-                .send_request(owner, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
+                .send_request(owner, Lane::Foreground, body, REPLICA_RESPONSE_TIMEOUT);
 
         self.in_flight.push(Box::pin(async move {
             let response = match pending_response.await {

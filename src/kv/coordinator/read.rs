@@ -117,7 +117,7 @@ impl Keys {
             let Ok(frame) = self
                 .0
                 .cluster
-                .send_request(owner, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT)
+                .send_request(owner, Lane::Foreground, body, REPLICA_RESPONSE_TIMEOUT)
                 .await
             else {
                 continue;
@@ -143,8 +143,8 @@ impl Keys {
 #[derive(Debug, PartialEq)]
 enum OwnerResponse {
     Input(NodeId, read::Input),
-    /// The read must restart, because the owner has a newer epoch or has purged tombstones. The
-    /// number is the owner's view index.
+    /// The read must restart, because the owner has a newer epoch or has purged tombstones since
+    /// the read began. The number is the owner's view index.
     Stale(NodeId, u64),
 }
 
@@ -302,7 +302,7 @@ impl CoordinatedRead {
                     self.send_result(ReadResult::Stale {
                         view_index: self.newest_view_index,
                     });
-                    // Force a timeout to end the state machine. It must not start a read repair
+                    // End the state machine by forcing a timeout, so that it starts no read repair
                     // with outdated quorums.
                     self.state_machine
                         .handle_timeout(MonotonicTime::now().as_millis());
@@ -389,8 +389,8 @@ impl CoordinatedRead {
                 }
                 Err(_) => false,
             };
-            // If the partition's epoch changed during the merge, its new owners may lack the
-            // object, so the merge does not count. Remote owners apply the same rule.
+            // Do not count the merge if the partition's epoch changed before it was durable,
+            // because the new owners may lack the object. Remote owners apply the same rule.
             let current_view = kv.view();
             if current_view.assignment(partition).epoch != epoch {
                 return OwnerResponse::Stale(local_node, current_view.index);
@@ -418,7 +418,7 @@ impl CoordinatedRead {
 
         let response =
             kv.0.cluster
-                .send_request(to, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
+                .send_request(to, Lane::Foreground, body, REPLICA_RESPONSE_TIMEOUT);
         let key = self.key.clone();
         let kv = kv.clone();
         self.in_flight.push(Box::pin(async move {

@@ -66,9 +66,10 @@ impl Keys {
         &self,
         request: &WriteRequest,
     ) -> Result<LocalWrite, NodeError> {
-        // An `lww` write needs a correct timestamp, so wait until this node has verified its clock
-        // against a peer. A write that needs other owners cannot succeed before then anyway. It
-        // would only be stored here, possibly with a wrong timestamp, and be replicated later.
+        // An `lww` write needs a correct timestamp, so wait until this node has checked its clock
+        // against a peer. The wait costs nothing if the write needs other owners, because it cannot
+        // succeed until a peer responds. Without the wait, the write could be stored here with a
+        // wrong timestamp, and be replicated later.
         let needs_other_owners = || {
             self.view()
                 .bucket_info(request.key.bucket())
@@ -214,9 +215,10 @@ impl Keys {
             return Ok(MintRule::Always);
         }
 
-        // Decide whether the write fails if the read does. W and R are the sizes of the write and
-        // read quorums. With W >= R, a write without a read quorum has no write quorum either.
-        // Requiring the read makes such a write fail before it has any effect.
+        // Decide whether a failed read fails the write. If the write quorum W is at least the read
+        // quorum R, a write without a read quorum has no write quorum either. Require the read in
+        // that case, so that the write fails before it has any effect. In a `siblings` bucket,
+        // `is_read_required` stays as computed above.
         let view = self.view();
         let quorum_sizes = view
             .bucket_info(key.bucket())
@@ -292,8 +294,8 @@ pub(super) enum WriteStep {
     Sync {
         pending: Option<PendingCommit>,
         round: u32,
-        /// How many times the write has recreated its change log entry after a change of sinks.
-        /// Only the sync with the highest number counts.
+        /// Rises each time a change of sinks makes the write recreate its change log entry. Only
+        /// the sync with the highest number counts as this node's acknowledgement.
         sync_number: u32,
     },
     /// An owner has a newer view. Wait until this node's view has reached the given index.
@@ -330,8 +332,8 @@ pub struct CoordinatedWrite {
     /// The view from which the write's quorums were computed. Each request carries the partition's
     /// epoch in this view.
     view: Arc<View>,
-    /// The new version. Every object that is sent to an owner contains this version, or a later one
-    /// that replaces it.
+    /// The new version. Every object (the key's whole stored state) that is sent to an owner
+    /// contains this version, or a later one that replaces it.
     version: Version,
     /// The new object, with the encoding that was written to the journal. The first message to the
     /// owners reuses that encoding.
@@ -492,8 +494,8 @@ impl CoordinatedWrite {
     pub(super) fn collect_steps(&mut self, kv: &Keys, emit: &mut dyn FnMut(WriteStep)) {
         self.perform_effects(kv, emit);
 
-        // Resend only after the pending effects have been performed. Those effects send objects
-        // that were read under the old `self.purge_floor`, which `reload_object` overwrites.
+        // Resend only after `perform_effects`. The objects that it sends must carry the purge floor
+        // under which they were read, and `reload_object` overwrites `self.purge_floor`.
         if let Some(to) = self.resend_to.take() {
             match self.reload_object(kv) {
                 Some(object) => {
@@ -623,8 +625,9 @@ impl CoordinatedWrite {
     /// another owner. That version must not win: it may be an older write, timestamped by a clock
     /// that was ahead.
     ///
-    /// Gives up if the write has a condition, or if the client may have stopped waiting. A client
-    /// that stopped waiting may have sent a newer write, which this write must not replace.
+    /// Gives up if the write has a condition. Also gives up if the client may have stopped waiting:
+    /// after a disconnect, a pause of this process, or the deadline. A client that stopped waiting
+    /// may have sent a newer write, which this write must not replace.
     fn recreate_version(&mut self, kv: &Keys, stamp_to_beat: Stamp) {
         let must_give_up = self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::pause_count() != self.pause_count_at_start
@@ -671,8 +674,8 @@ impl CoordinatedWrite {
     }
 
     /// Recreates the change log entry if the bucket's sinks differ in the new view. A new sink
-    /// starts with a full copy of the bucket, which may miss this write. The entry must therefore
-    /// be addressed to the new sink too.
+    /// first receives a full copy of the bucket, and that copy may lack this write. The entry must
+    /// therefore be addressed to the new sink too.
     fn update_log_entry(&mut self, kv: &Keys) {
         let WriteRequest { key, update, .. } = &self.request;
         let log_target = self.view.change_log_of(key.bucket());
@@ -720,9 +723,10 @@ impl CoordinatedWrite {
             self.view = Arc::clone(view);
             self.update_log_entry(kv);
 
-            // Read the object again in the new epoch, because the earlier read may predate a purge.
-            // New owners could not detect that, because they do not know the earlier purge floors.
-            // If this node's journal refused the write, nothing is resent.
+            // Read the object again in the new epoch. The earlier read may predate a tombstone
+            // purge, and could resurrect a deleted value. New owners would not refuse it, because
+            // they do not know the earlier purge floors. If this node's journal refused the write,
+            // nothing is resent.
             if let Some(object) = self.reload_object(kv) {
                 self.state_machine
                     .restart(quorums, object, MonotonicTime::now().as_millis());

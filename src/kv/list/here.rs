@@ -134,9 +134,9 @@ impl LocalScan {
         }
     }
 
-    /// Returns up to `limit` entries that fit into one response. Blocks the thread. The first call
-    /// waits until the storage index has applied every acknowledged write. The caller must discard
-    /// the result if `unreadable_partitions` is not empty after the call.
+    /// Returns up to `limit` entries, but no more than fit into one response. Blocks the thread.
+    /// The first call waits until the storage index has applied every acknowledged write. The
+    /// caller must discard the result if `unreadable_partitions` is not empty after the call.
     pub fn next_batch(&mut self, limit: usize) -> ScanBatch {
         // Each partition's fair share is `limit` divided by the number of partitions. Fetch double
         // that share, so that few partitions need a second fetch.
@@ -354,9 +354,9 @@ impl PartitionCursor {
     }
 }
 
-/// Whether any of these partitions has changed its owners (replicas) since `layout_version`, a
-/// version of the cluster's partition layout. If so, a scan may be incomplete, because a former
-/// owner deletes its copy.
+/// Whether any of these partitions has changed its owners (replicas) since version `layout_version`
+/// of the partition layout. If so, a scan may be incomplete, because a former owner deletes its
+/// copy.
 pub fn has_partition_moved(view: &View, layout_version: u64, partitions: Partitions) -> bool {
     partitions
         .iter()

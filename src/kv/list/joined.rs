@@ -28,8 +28,8 @@ pub struct JoinedWalk {
 }
 
 /// An unordered walk (see [`JoinedWalk::in_any_order`]) reads this many rows in key order, and then
-/// continues one partition at a time. A small bucket thus needs only one round of requests, instead
-/// of one for each of the 256 partitions.
+/// continues one partition at a time. A small bucket is thus read completely in key order, which
+/// avoids a separate round of requests for each of the 256 partitions.
 const INITIAL_KEY_ORDER_ROWS: usize = 4000;
 
 enum WalkOrder {

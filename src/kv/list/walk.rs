@@ -72,7 +72,7 @@ pub struct Walk {
     permit: Arc<Permit>,
     snapshot: Option<Arc<Snapshot>>,
     /// Whether every row of a strong bucket is reread through a Paxos proposal. The proposal
-    /// settles any write that is still in progress.
+    /// completes or aborts any write that is still in progress.
     settles_every_row: bool,
 }
 
@@ -248,9 +248,10 @@ impl Walk {
             }
 
             if can_continue {
-                // Confirm the rows of a strong bucket through Paxos, unless they come from a
-                // snapshot. In a snapshot, the value with the highest accepted ballot wins. Paxos
-                // would recover that same value after a power cut at the time of the snapshot.
+                // Confirm the rows of a strong bucket through Paxos. Rows from a snapshot need no
+                // confirmation: merging them picks the value with the highest accepted ballot.
+                // Paxos would recover that same value if all nodes had crashed at the time of the
+                // snapshot.
                 if attempt.kind.is_strong() && self.snapshot.is_none() {
                     self.confirmed_rows = Box::pin(self.take_confirmed_rows(&mut attempt))
                         .await?
@@ -474,8 +475,8 @@ impl Walk {
         after: &[u8],
         deadline: MonotonicTime,
     ) -> impl Future<Output = (NodeId, RowsResponse)> + use<> {
-        // Request the owner's share of `fetch_len` plus a margin, because keys are spread unevenly
-        // and some are deleted.
+        // Request a share of `fetch_len` in proportion to the owner's partitions. Add a margin,
+        // because keys are spread unevenly and some are deleted.
         let row_limit = match self.partitions.len() {
             1 => self.fetch_len,
             partition_count => self.fetch_len * partitions.len() * 5 / (partition_count * 4) + 16,
@@ -511,7 +512,7 @@ impl Walk {
         };
 
         let lane = match self.detail {
-            RowDetail::Brief => Lane::Requests,
+            RowDetail::Brief => Lane::Foreground,
             RowDetail::Whole => Lane::Bulk,
         };
         let pending_response = self.kv.0.cluster.send_request(

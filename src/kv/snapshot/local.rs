@@ -87,7 +87,7 @@ impl LocalSnapshots {
         let _drop_result = worker::run_blocking("releasing a snapshot", drop_snapshot).await;
     }
 
-    /// Releases the snapshot once it has been idle for [`IDLE_TIMEOUT`], or the disk has filled up.
+    /// Releases the snapshot once it has been idle for [`IDLE_TIMEOUT`], or when the disk fills up.
     async fn release_when_idle(self: Arc<Self>, id: u64) {
         let initial_health = self.disk.health();
         while self

@@ -58,7 +58,8 @@ pub(super) enum OwnerVote {
     Outdated {
         /// The Raft log index up to which the owner has applied the cluster configuration.
         view_index: u64,
-        /// The owner's purge floor for the partition: a number that rises with each purge.
+        /// The owner's purge floor for the partition: the generation number of its tombstone
+        /// purges. The owner refuses a proposal that began at a lower floor.
         purge_floor: u64,
     },
 }
@@ -79,7 +80,7 @@ pub(super) struct VoteBatcher {
     acceptor: Arc<Acceptor>,
     promises: Arc<PromiseCache>,
     read_batcher: Batcher<VoteRequest>,
-    vote_batcher: Batcher<VoteRequest>,
+    write_batcher: Batcher<VoteRequest>,
 }
 
 impl VoteBatcher {
@@ -88,7 +89,7 @@ impl VoteBatcher {
             acceptor,
             promises,
             read_batcher: Batcher::default(),
-            vote_batcher: Batcher::default(),
+            write_batcher: Batcher::default(),
         }
     }
 
@@ -99,7 +100,7 @@ impl VoteBatcher {
         let batcher = if is_read {
             &self.read_batcher
         } else {
-            &self.vote_batcher
+            &self.write_batcher
         };
         let Some(new_batch) = batcher.push(request) else {
             return;
@@ -116,9 +117,9 @@ impl VoteBatcher {
 
 /// Sends a batch, and passes each vote to its requester.
 ///
-/// Also updates `promises`, the cache that lets a proposal skip the prepare round: it records which
-/// owners fail, and revokes a key's promise if an owner rejects an accept request. The proposer
-/// cannot do this itself, because it often ends before the last vote arrives.
+/// Also updates `promises`, the cache that lets a proposal skip the prepare round. This function
+/// records failing owners in the cache, and revokes a key's promise if an owner rejects an accept
+/// request. The proposer can do neither, because it often ends before the last vote arrives.
 async fn send_batch(
     acceptor: &Arc<Acceptor>,
     requests: &[VoteRequest],
@@ -245,7 +246,7 @@ fn send_message(
     };
     let response = cluster.send_request(
         owner,
-        Lane::Requests,
+        Lane::Foreground,
         frame.encode(),
         REPLICA_RESPONSE_TIMEOUT,
     );

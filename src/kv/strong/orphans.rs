@@ -1,5 +1,5 @@
 //! Releases an *orphaned* job: a queued job that is leased to a worker that never received it. This
-//! happens if the worker's request for a job times out, but Paxos still chooses it later. In a
+//! happens if the worker's request for a job times out, but Paxos later commits that request. In a
 //! group of jobs that run in order, the orphan would block the later jobs until its lease ends.
 
 use std::sync::Arc;

@@ -22,8 +22,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 200;
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
     /// An encoded copy of the key's Paxos state, and the copy's expiry time. `None` if this node is
-    /// an owner (replica) of the key. An owner reads the state from its own store, which is fresher
-    /// because other nodes' proposals usually update it.
+    /// an owner (replica) of the key. An owner reads the state from its own store instead. The
+    /// store is fresher than a cached copy, because it usually receives other nodes' proposals too.
     pub(super) cell: Option<(Vec<u8>, MonotonicTime)>,
 }
 
@@ -83,8 +83,8 @@ impl PromiseCache {
     }
 
     /// Forces a prepare round for the key's next proposal, which raises this node's ballot. Call
-    /// this when an owner has promised a higher ballot than the cached one. With the cached ballot,
-    /// writes may still succeed on the other owners, but that owner would reject every one of them.
+    /// this when an owner has promised a higher ballot than the cached one. That owner would
+    /// otherwise keep rejecting this node's writes, while they still succeed on the other owners.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, PromiseEntry::Revoked);
     }

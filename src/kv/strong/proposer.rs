@@ -95,7 +95,8 @@ pub(super) enum RequestResult {
 struct ProposalState {
     /// The version of the partition's owner assignment.
     epoch: u64,
-    /// The partition's purge floor, a number that rises when tombstones are purged.
+    /// The generation number of the partition's tombstone purges when the proposal began. An owner
+    /// with a higher number refuses the proposal.
     purge_floor: u64,
     /// This node's copy of the key's Paxos state (cell). `None` if that copy has no accepted
     /// proposal.
@@ -131,9 +132,9 @@ struct KeyQueue {
     was_contended: bool,
     /// The owners whose last vote was a failure.
     failing_owners: Owners,
-    /// An owner that refuses a proposal as outdated reports the Raft log index of its cluster
-    /// configuration. This is the highest such index. Before the next proposal, this node waits up
-    /// to `CHECK_INTERVAL` for its own configuration to reach it.
+    /// The Raft log index of the newest cluster configuration among the owners that refused a
+    /// proposal as outdated. Before the next proposal, this node waits up to `CHECK_INTERVAL` for
+    /// its own configuration to reach this index.
     required_view_index: u64,
 }
 
@@ -247,8 +248,9 @@ impl KeyQueue {
                 self.was_contended |= self.state_machine.queue_len() > 0;
                 self.waiting_write_count += usize::from(ticket.is_write);
 
-                // A request may arrive here late, after it was forwarded to an unresponsive owner.
-                // Still allow it enough time for a few attempts on this node.
+                // A request may have used up its time while it was forwarded to an unresponsive
+                // owner. Leave it at least `CHECK_INTERVAL`, which is enough for a few local
+                // attempts.
                 let deadline = (ticket.started_at + NO_MAJORITY_WAIT)
                     .max(MonotonicTime::now() + CHECK_INTERVAL);
                 if !must_propose_locally && self.strong.is_contended(&self.key) {
@@ -265,8 +267,8 @@ impl KeyQueue {
             ProposerMessage::VoteReply(reply) => self.handle_vote_reply(reply),
         }
 
-        // Perform the effects now, so that a competing proposer is recorded before the next request
-        // is handled.
+        // Perform the effects now. One of them may mark the key as contended, which decides whether
+        // the next request is forwarded.
         self.perform_effects();
     }
 
@@ -484,10 +486,10 @@ impl KeyQueue {
         }
 
         let is_owner = owners.contains(&self.strong.cluster.identity.node);
-        // A non-owner has no replica, so it caches a copy of the key's Paxos state (cell). If a
-        // competing proposal makes the copy stale, a proposal built on the copy is rejected. Its
-        // retry must then prove that it had no effect, and needs the owners' deduplication records
-        // for that. Those records expire, so the copy must expire before them.
+        // A non-owner has no replica, so it caches a copy of the key's Paxos state (cell). The copy
+        // must expire before the owners' deduplication records do. A proposal built on a stale copy
+        // is rejected, and its retry needs those records to prove that the rejected proposal had no
+        // effect.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),

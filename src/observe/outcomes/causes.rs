@@ -216,14 +216,14 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
     let is_miss = |trend: &Trend| trend.series.result_category() == ResultCategory::NotFound;
     if is_miss(effect)
         && dependencies
-            .writers_of(&effect_component)
+            .write_only_users_of(&effect_component)
             .any(|export| *export == cause_component)
     {
         return cause.change == FAILS;
     }
     if is_miss(cause)
         && dependencies
-            .writers_of(&cause_component)
+            .write_only_users_of(&cause_component)
             .any(|export| *export == effect_component)
     {
         return false;
@@ -392,7 +392,7 @@ impl SymptomGroup {
             let queues = dependencies
                 .dependents_of(&server)
                 .flat_map(|worker| dependencies.dependents_of(worker));
-            let producers = queues.flat_map(|queue| dependencies.writers_of(queue));
+            let producers = queues.flat_map(|queue| dependencies.write_only_users_of(queue));
             let inputs = producers.flat_map(|producer| dependencies.dependencies_of(producer));
             suspects.extend(
                 inputs

@@ -35,7 +35,8 @@ pub struct BlockingCondition {
     pub resource: Resource,
     pub text: String,
     /// The advice for the operator.
-    pub to_do: String,
+    #[serde(rename = "to_do")]
+    pub advice: String,
 }
 
 /// A recent error in an app function, an external server, an import source or a task. It contains
@@ -100,7 +101,10 @@ impl Dependencies {
     }
 
     /// The exports that write to `bucket` without reading it.
-    pub fn writers_of<'d>(&'d self, bucket: &'d Resource) -> impl Iterator<Item = &'d Resource> {
+    pub fn write_only_users_of<'d>(
+        &'d self,
+        bucket: &'d Resource,
+    ) -> impl Iterator<Item = &'d Resource> {
         self.write_only_uses
             .iter()
             .filter(move |(_, written_bucket)| written_bucket == bucket)
@@ -113,9 +117,9 @@ impl Dependencies {
             .any(|(dependent, dependency)| dependent == component || dependency == component)
     }
 
-    /// Returns `component` and all its direct and indirect dependencies. The search does not
-    /// continue from a queue to its worker, because enqueuing a job does not wait for the worker.
-    /// In this graph, a queue has the kind `Bucket`.
+    /// Returns `component` and all its direct and indirect dependencies. The search stops at a
+    /// queue, which has the kind `Bucket` in this graph. A queue depends on its worker, but
+    /// enqueuing a job does not wait for that worker.
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
         let mut reachable = BTreeSet::new();
         let mut pending = vec![component];

@@ -4,8 +4,8 @@
 //! which Raft replicates to all nodes. The caller supplies each entry's text and time.
 //!
 //! There are three separate hash chains: see [`AuditChain`]. Each has its own sequence numbers,
-//! hashes and size limit. Sign-ins therefore cannot evict the entries about changes, and ordinary
-//! changes cannot evict the entries about access rights.
+//! hashes and size limit. A flood of sign-ins therefore cannot evict the entries about changes, and
+//! a flood of ordinary changes cannot evict the entries about access rights.
 //!
 //! A full chain drops its oldest entries. The sequence number and hash of the last dropped entry
 //! remain as the chain's anchor. All entries after the anchor are present.
@@ -19,8 +19,8 @@
 //! The parentheses give sizes in bytes. Numbers are little-endian. `by` (the author), `from` (the
 //! address) and `what` (the description) are strings, each preceded by its length in 8 bytes. A
 //! missing address is an empty string. The hash omits the entry's machine-readable [`AuditRecord`],
-//! because older releases do not know these records. They can thus still verify the chain, and
-//! earlier exports of the log stay valid.
+//! because older releases do not know these records. Those releases can thus still verify the
+//! chain, and earlier exports of the log stay valid.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -403,8 +403,7 @@ impl AuditEntryView {
         }
     }
 
-    /// Whether this entry's hash is correct, and the entry directly follows the entry with the
-    /// given sequence number and hash.
+    /// Whether this entry has a correct hash and directly follows the given predecessor.
     pub fn is_valid_successor_of(&self, predecessor_seq: u64, predecessor_hash: &str) -> bool {
         let Some(previous_hash) = codec::from_hex::<32>(&self.prev) else {
             return false;

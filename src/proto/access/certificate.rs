@@ -10,9 +10,9 @@ use ringfort_base::id::{ClusterId, NodeId};
 
 /// The name suffix of a peer certificate, which a node uses to authenticate to other nodes.
 ///
-/// A node also has a server certificate, which it presents to devices. Even if one of its names has
-/// this suffix, it cannot pass as a peer certificate, for two reasons. First, it then has other
-/// names too, and a peer certificate must have exactly one. Second, it is not valid for client
+/// A node also has a server certificate, which it presents to devices. A server certificate cannot
+/// pass as a peer certificate, even if one of its names has this suffix. It would have other names
+/// too, whereas a peer certificate must have exactly one. It is also not valid for client
 /// authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 

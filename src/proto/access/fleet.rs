@@ -388,15 +388,15 @@ impl Device {
 /// Limits one device's request rate with the generic cell rate algorithm.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RateLimiter {
-    /// When the admitted requests would end if they were spaced exactly at the allowed rate. The
-    /// algorithm calls this the theoretical arrival time.
+    /// The algorithm's theoretical arrival time: when the next request would be due if all admitted
+    /// requests had been spaced exactly at the allowed rate.
     busy_until_us: u64,
 }
 
 impl RateLimiter {
     /// Admits and counts the requests if the device is within its rate. Otherwise returns the
-    /// seconds to wait, and counts nothing. The decision depends only on earlier requests. If it
-    /// included `request_count`, a batch larger than the burst allowance would never be admitted.
+    /// seconds to wait, and counts nothing. The decision ignores `request_count`, so that even a
+    /// batch larger than the burst allowance can be admitted.
     pub fn admit(&mut self, request_count: u64, rate: u32, now_us: u64) -> Result<(), u64> {
         if let Some(excess_us) = self.busy_until_us.checked_sub(now_us + BURST_US) {
             return Err(excess_us / 1_000_000 + 1);
@@ -445,9 +445,9 @@ impl WriteQuotaLimiter {
         Ok(())
     }
 
-    /// Counts bytes that have already been written, but never raises the count above twice the
-    /// quota. The device is blocked until the count drains below one quota, so these bytes block it
-    /// for at most an hour.
+    /// Counts bytes that have already been written. The count is not raised above twice the quota.
+    /// A device is blocked until its count drains below one quota, so this cap limits the block to
+    /// an hour.
     pub fn charge_after_write(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
         // Admitting 0 bytes only drains the leaky bucket.
         let _admit_result = self.admit(0, bytes_per_hour, now_ms);

@@ -15,7 +15,7 @@ const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
 /// The prefixes that mark an area as a document or a sink instead of a bucket. An older release
 /// takes `document:NAME` or `sink:NAME` for a bucket name. That is safe: no real bucket name
-/// contains a colon, so the area grants no access there.
+/// contains a colon, so that release grants no access for the area.
 pub const DOCUMENT_PREFIX: &str = "document:";
 pub const SINK_PREFIX: &str = "sink:";
 
@@ -217,7 +217,7 @@ impl From<Vec<Scope>> for Rights {
 /// fails to decode a token that has areas. That is intended: ignoring the areas would grant access
 /// to all data.
 ///
-/// Backups store rights as JSON, so the names of the variants are a format too.
+/// Backups store rights as JSON, so the serialized variant names must not change either.
 #[derive(Serialize, Deserialize)]
 enum Right {
     DeviceRead,

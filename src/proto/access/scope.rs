@@ -137,8 +137,8 @@ pub enum Need {
 }
 
 impl Need {
-    /// The scopes that satisfy this need; any one of them is enough. Empty if no scope satisfies
-    /// it.
+    /// The scopes that satisfy this need; any one of them is enough. Empty if the caller must prove
+    /// its identity instead (`NodeOwner`, `SecondSite`).
     pub fn scopes(self) -> &'static [Scope] {
         use Scope::{Admin, Data, DataRead, DeviceRead, DeviceWrite, Operate, Routes, Support};
         match self {

@@ -31,8 +31,8 @@ use ringfort_base::id::BucketId;
 
 /// The number of calls that a row collects before they move to the archive. A lower number would
 /// rewrite the archive too often, and a higher one would make the row too large. The number must
-/// exceed 16, because a row's last 16 calls never expire. With a lower limit, even a rarely called
-/// object would need an archive.
+/// exceed `DEDUP_CALLS_MIN` (16), the number of latest calls that never expire. Otherwise even a
+/// rarely called object would reach this limit and need an archive.
 pub const ROW_CALLS_MAX: usize = 20;
 const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";
@@ -49,8 +49,9 @@ pub fn archive_key(row_key: &IndexKey) -> Option<Key> {
     Key::new([row_key.user_key(), &[row_key.partition().0]].concat()).ok()
 }
 
-/// Returns the key under which an archive from a backup must be restored, given that its row is
-/// restored into `objects_bucket`. The key changes because it contains the row's partition.
+/// Returns the key for restoring an archive from a backup. Its row is restored into
+/// `objects_bucket`, which may change the row's partition. The archive's key contains that
+/// partition, so it changes too.
 pub fn restored_archive_key(key_in_backup: &Key, objects_bucket: BucketId) -> Option<Key> {
     let (_partition, object_id) = key_in_backup.as_bytes().split_last()?;
     archive_key(&IndexKey::new(
@@ -193,9 +194,8 @@ impl Archive {
         })
     }
 
-    /// Decodes the archived calls, the newest first. Returns no calls if the row has no reference
-    /// to an archive. An archive without a reference may be left over from a deleted row with the
-    /// same id.
+    /// Decodes the archived calls, the newest first. Returns no calls if the row does not refer to
+    /// an archive: any stored archive may then belong to a deleted row with the same id.
     fn decode_calls(&self, row: &ObjectRow) -> Result<Vec<RecordedCall<'_>>, DecodeError> {
         let (Some(_), Some((body, _))) = (&row.archive, &self.value_and_etag) else {
             return Ok(Vec::new());

@@ -12,7 +12,8 @@ pub struct ObjectCall {
     pub class: String,
     pub id: String,
     pub trigger: Trigger,
-    /// Identifies the calling device or visitor. For a timer run, it identifies the object.
+    /// Identifies the caller, such as a device or a visitor of the app's web pages. For a timer
+    /// run, it identifies the object.
     pub sender_id: Option<u64>,
     /// The caller and argument to which the call's `once` (idempotency) key is bound. This field is
     /// not serialized. Its value is sent separately, in [`crate::message::Request::ScopedCall`].

@@ -120,7 +120,7 @@ impl OnceKey {
         let key_part = format!("#{}", codec::base64url(hash.split_at(12).0));
         // Omit `unscoped_form` if the key parses as a job id. When a queue job calls an object, the
         // job's id is stored as an unscoped `once` key. Another caller could send that id as its
-        // own key, match the stored key through `unscoped_form`, and get the job's result.
+        // own key. Its `unscoped_form` would match the stored key and reveal the job's result.
         let unscoped_form = JobId::parse(once_key).is_none().then_some(unscoped_form);
         Self {
             key_part_len: key_part.len(),

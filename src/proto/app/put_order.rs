@@ -7,15 +7,14 @@
 //!
 //! The delivery is conditional: the target key's timestamp must be older than the put's commit
 //! timestamp. If this condition fails, which is unusual, there are two cases:
-//! - The put is superseded (obsolete), and is not written. This case applies if an earlier method
-//!   call or timer run committed the put, and another writer has changed the key since. The object
-//!   itself does not count as another writer. For example, its outbox may hold puts A and B to one
-//!   key. A is delivered after B was committed, so the key's timestamp is newer than B's commit. B
-//!   must still replace A.
-//! - In all other cases, the put is written. The key's timestamp proves nothing: it may be from the
-//!   same millisecond as the commit, or from a wrong clock. The delivering node reads the key, and
-//!   then checks that the object's row is unchanged. An unchanged row proves that no later put of
-//!   the object wrote the key. The node then replaces exactly the version that it has read.
+//! - The put is dropped as superseded (obsolete) if an earlier method call or timer run committed
+//!   it, and another writer has changed the key since. The object's own puts do not count as such a
+//!   change. For example, the outbox may hold puts A and B to one key. If A is delivered after B
+//!   was committed, the key's timestamp is newer than B's commit, yet B must still replace A.
+//! - Otherwise the put is written. The key's timestamp is inconclusive here: it may be from the
+//!   same millisecond as the commit, or from a wrong clock. So the delivering node reads the key,
+//!   and then checks that the object's row is unchanged. An unchanged row proves that no later put
+//!   of the object wrote the key. The node then replaces exactly the version that it has read.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,8 +26,8 @@ use ringfort_base::id::BucketId;
 #[serde(deny_unknown_fields)]
 pub struct PutCommit {
     /// The id of the put's target bucket at the time of the commit. A restore gives the bucket a
-    /// new id, and its values new timestamps. A changed id thus shows that `stamp` is not
-    /// comparable.
+    /// new id, and its values new timestamps. If the id has changed, `stamp` therefore cannot be
+    /// compared with the timestamps in the bucket.
     pub bucket: BucketId,
     /// The hybrid logical clock timestamp of the commit.
     pub stamp: Stamp,

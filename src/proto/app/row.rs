@@ -19,15 +19,15 @@ pub const ALARMS_INDEX: &str = "alarms";
 /// collide with an app's alarm, because alarm names in a manifest cannot start with an underscore.
 pub const REPEATED_FAILURE_ALARM: &str = "_stuck";
 const ALARM_FAILURES_MIN: u32 = 4;
-/// The minimum number of calls that an object retains to deduplicate retries. These latest calls
-/// are retained whatever their age and size. Earlier calls are retained while they are younger than
-/// [`DEDUP_WINDOW_MS`] and the total size is within [`DEDUP_BYTES_MAX`]. Only calls with an
-/// idempotency (`once`) key are recorded.
+/// To deduplicate retries, an object records each call that has an idempotency (`once`) key. It
+/// retains this many of the latest calls, whatever their age and size. It retains earlier calls
+/// while they are younger than [`DEDUP_WINDOW_MS`] and the total size is within
+/// [`DEDUP_BYTES_MAX`].
 const DEDUP_CALLS_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
-/// The most that the time between two consecutive calls adds to the age of a retained call. The age
-/// is the sum of these gaps, from that call until now. Without the cap, an outage, a restore or a
-/// clock jump would expire the very calls that are about to be retried.
+/// A retained call's age is the sum of the gaps between consecutive calls, from that call until
+/// now. Each gap counts as at most this long. Without the cap, an outage, a restore or a clock jump
+/// would expire the very calls that are about to be retried.
 const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
 const DEDUP_BYTES_MAX: usize = 64 << 10;
 const DEDUP_CALL_OVERHEAD_BYTES: usize = 40;
@@ -65,8 +65,8 @@ pub struct ObjectRow {
     /// When the object's timer fires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wake_at: Option<u64>,
-    /// The seed for the ids of the jobs that the next timer run enqueues. If that run is repeated
-    /// after a restore, the jobs get the same ids.
+    /// The seed from which the next timer run derives the ids of the jobs that it enqueues. If that
+    /// run is repeated after a restore, the jobs get the same ids.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "seed")]
     pub job_id_seed: Option<Tag>,

@@ -115,10 +115,9 @@ impl CallCounts {
             return None;
         }
 
-        // Process deaths count if the fault is new, that is, if the previous version had no deaths
-        // or failed for only one device. If the fault is not new, two conditions must hold: at
-        // least half of the calls kill a process, and the death rate has at least doubled. Rates
-        // are compared by cross-multiplication.
+        // Process deaths count in two cases. Either the fault is new: the previous version had no
+        // deaths, or failed for only one device. Or at least half of the calls kill a process, and
+        // the death rate has at least doubled. Rates are compared by cross-multiplication.
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
         let is_new_fault = previous.process_deaths == 0 || previous.fails_for_only_one_device();
         let most_calls_kill_process = 2 * process_deaths >= calls

@@ -2,8 +2,8 @@
 //! a stateful instance of a class of the app, and is stored as one value, its *row*. The state
 //! machine does no I/O: a driver performs each [`TurnStep`] and passes back the result.
 //!
-//! Several nodes may run turns of the same object at once. Each write of the row is conditional on
-//! the row's ETag. Nothing else prevents turns from overwriting each other.
+//! Several nodes may run turns of the same object at once. No lock is held: only the ETag condition
+//! on each write of the row keeps them from overwriting each other.
 //!
 //! A *put* is a write to a bucket or queue that the object's method requests. It is first committed
 //! in the row, and then *delivered* (written to its target).
@@ -22,10 +22,10 @@
 //! may be stale. A successful conditional write then proves that the copy was current. If the call
 //! writes nothing, a read must confirm the copy before the response is sent.
 //!
-//! Puts that cannot be delivered stay in the row, as its *backlog*. A backlog does not block all
-//! calls, because a call may be needed to unblock the delivery. A call is refused only if its puts
-//! would make the backlog too large, or have the same target as an undelivered put. See
-//! `check_backlog` for the exceptions.
+//! Puts that cannot be delivered stay in the row, as its *backlog*. Calls continue despite a
+//! backlog, because a call may be needed to unblock the delivery. A call is refused only if its
+//! puts would make the backlog too large, or have the same bucket and job group as an undelivered
+//! put. See `check_backlog` for the exceptions.
 //!
 //! The driver may give up at any step. The call has then had no effect, unless a write succeeded or
 //! had an unknown outcome.
@@ -80,8 +80,8 @@ pub struct ObjectChange {
     /// has set a new timer.
     #[serde(skip)]
     pub job_id_seed: Option<Tag>,
-    /// How much later than `now_ms` the true time may be. It is 0 unless the nodes' clocks
-    /// disagree. The driver sets this field.
+    /// The most by which this node's clock may be behind the true time. It is 0 unless the nodes'
+    /// clocks disagree. The driver sets this field.
     #[serde(skip)]
     pub clock_uncertainty_ms: u64,
 }
@@ -158,7 +158,7 @@ pub struct Turn {
     once_scope: Option<OnceScope>,
     /// The object's archive, or `None` until it is read.
     archive: Option<Archive>,
-    /// Why the puts of earlier turns are still in the row.
+    /// The error with which the delivery of earlier turns' puts failed, if it did.
     delivery_error: Option<String>,
     /// See [`Turn::set_restore_delay`].
     restore_delay_ms: Option<u64>,
@@ -315,8 +315,8 @@ impl Turn {
     }
 
     /// Whether an earlier turn committed the put at `index`. Only such a put can be superseded by a
-    /// newer write to its key. A put of the current turn always overwrites the key. The turn has
-    /// not responded yet, so its puts can still be ordered after all other writes.
+    /// newer write to its key. A put of the current turn always overwrites the key. That is
+    /// linearizable: the turn has not responded yet, so its puts can count as the latest writes.
     pub fn is_put_from_earlier_turn(&self, index: usize) -> bool {
         !matches!(self.phase, TurnPhase::Committing(_))
             || index + self.new_put_count < self.row.outbox.len()
@@ -338,12 +338,12 @@ impl Turn {
     }
 
     /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`].
-    /// Without this call, a partial failure would cause all puts to be delivered again, which could
-    /// run a job twice.
+    /// Otherwise, if only some puts failed, all would be delivered again, and a job could run
+    /// twice.
     ///
-    /// A delivered put stays in the row while a later put to the same key is undelivered. The later
-    /// delivery will find the earlier put's value under the key. It needs the earlier put to
-    /// recognize that value as the object's own, rather than another writer's; see
+    /// A delivered put stays in the row while a later put to the same key is undelivered. When the
+    /// later put is delivered, the key holds the earlier put's value. Only the retained put shows
+    /// that this value came from the object itself, not from another writer; see
     /// [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.outbox.iter().enumerate();
@@ -613,10 +613,11 @@ impl Turn {
                 "the jobs of this queue enqueue more jobs into it than the object can keep"
                     .to_owned(),
             )),
-            // Up to half of the size limit, jobs of other queues may add any puts. During a
-            // restore, so may callers that are not jobs. In all remaining cases, no new put may
-            // have the same bucket and job group as an undelivered put. This reserves room for the
-            // jobs of the backlog's target queues, which must finish before the backlog can drain.
+            // Jobs of the backlog's target queues (above) must finish before the backlog can drain,
+            // so room is reserved for them. Other jobs may add any puts only up to half of the size
+            // limit. During a restore, the same goes for callers that are not jobs. In all
+            // remaining cases, no new put may have the same bucket and job group as an undelivered
+            // put.
             Some(_) if backlog_bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
             None if backlog_bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_delay_ms.is_some() => {
                 Ok(())
@@ -740,9 +741,9 @@ impl Turn {
         let previous_due_ms = self.row.due_at_ms;
         self.row.prune_and_reschedule(now_ms, self.restore_delay_ms);
 
-        // While there is a backlog, only a timer turn may postpone the due time. Only timer turns
-        // count the delivery failures that raise the alarm. If calls could postpone the due time,
-        // frequent calls would prevent timer turns, and the alarm would never be raised.
+        // While there is a backlog, only a timer turn may postpone the due time. Frequent calls
+        // could otherwise keep timer turns from ever running. `REPEATED_FAILURE_ALARM` would then
+        // never be raised, because only timer turns count delivery failures.
         if let Some(due) = previous_due_ms
             && self.delivery_error.is_some()
             && self.trigger != Trigger::Timer

@@ -7,8 +7,8 @@
 //! - A node *leads* a partition if it is the partition's first live owner (replica). The leader
 //!   sends the partition's entries.
 //! - A *segment* is the part of a log for one partition and one hour.
-//! - A *feed* is the stream of one bucket's changes to one sink. Despite its name, a [`SinkId`]
-//!   identifies a feed. Sinks are identified by name.
+//! - A *feed* is the stream of one bucket's changes to one sink. A [`SinkId`] identifies a feed,
+//!   not a sink. A sink is identified by its name.
 //! - An entry is *waiting* for a feed until it has an *outcome*: delivered, or parked (rejected by
 //!   the receiver).
 //! - A *lease* reserves entries for a consumer until the consumer confirms them or the lease
@@ -72,9 +72,9 @@ pub struct FeedCounts {
     pub waiting_count: u64,
     /// The number of entries that the receiver has rejected.
     pub parked_count: u64,
-    /// The candidates for the oldest waiting entry. Entry numbers order only one writer's entries,
-    /// so there can be several. They are the first entry of each range of waiting entries, in the
-    /// oldest hour that has any.
+    /// The candidates for the oldest waiting entry. In the oldest hour with waiting entries, each
+    /// range of them contributes its first entry. There can be several, because the entry numbers
+    /// of different writers are not ordered by time.
     pub oldest_candidates: Vec<EntryId>,
 }
 
@@ -432,8 +432,8 @@ impl Backlog {
     }
 
     /// Takes entries out of a lease, so that confirming the lease does not mark them as delivered.
-    /// Also postpones their partitions. An entry that was alone in the lease is skipped for longer
-    /// (`ENTRY_BACKOFF_MS`).
+    /// Their partitions are skipped for `PARTITION_BACKOFF_MS`. If the lease held only one entry,
+    /// that entry is skipped for the longer `ENTRY_BACKOFF_MS`.
     pub fn withhold(&mut self, sink_name: &str, lease_id: u64, entries: &[FeedEntry], now_ms: u64) {
         if let Some(lease) = self
             .leases
@@ -511,8 +511,8 @@ impl Backlog {
             .and_modify(|held_segment| held_segment.last_outcome_ms = wall_ms);
     }
 
-    /// Marks each entry as removable if no sink needs it and its retention time has passed. If the
-    /// log is short of space, the retention time is ignored.
+    /// In the led partitions, marks the entries that no sink needs as removable. A segment is
+    /// skipped until the retention time has passed since its last outcome, unless space is short.
     pub fn mark_removable_entries(&mut self, wall_ms: u64, is_short_of_space: bool) {
         for (segment, held_segment) in self
             .segments

@@ -60,8 +60,8 @@ impl LoggedChange {
     }
 
     /// Creates the change for a write to a strongly consistent bucket. The operation id is a hash
-    /// of the version's timestamp and write id (dot). This identifies the request, because a retry
-    /// in such a bucket creates no second version.
+    /// of the version's timestamp and write id (dot). That hash identifies the request, because in
+    /// such a bucket a request creates only one version, even if it is retried.
     pub fn for_strong_write(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
         let op_id = xxhash_rust::xxh3::xxh3_128(
             &postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default(),

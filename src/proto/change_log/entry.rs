@@ -205,8 +205,8 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// Returns what an entry adds to the checksum of its hour, which is the sum over that hour's
-/// entries. The value is the first four bytes of the SHA-256 of the entry's id. It is small enough
+/// Returns an entry's term in the hourly checksum, which is the sum of the terms of that hour's
+/// entries. The term is the first four bytes of the SHA-256 of the entry's id. It is small enough
 /// for any receiving database to sum without overflow.
 pub fn checksum_term(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);

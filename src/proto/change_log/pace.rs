@@ -18,8 +18,8 @@ const SLOW_BATCH_MS: u64 = BASE_DEADLINE_MS * 2 / 3;
 /// A large entry can make a batch exceed its byte limit. The initial deadline then grows by the
 /// time to send the excess bytes at this speed.
 const EXCESS_BYTES_PER_S: u64 = 4096;
-/// The slowest supported link speed for a large entry. The cap on the deadline is `DEADLINE_MS_MAX`
-/// plus the time to send the excess bytes (see [`EXCESS_BYTES_PER_S`]) at this speed.
+/// The slowest supported link speed for a large entry. A doubled deadline is capped at
+/// `DEADLINE_MS_MAX`, plus the time to send the bytes beyond the batch's byte limit at this speed.
 const EXCESS_BYTES_PER_S_MIN: u64 = 64;
 /// The most times that the deadline is doubled. By then every batch has reached its longest
 /// deadline, so more doublings would have no effect.
@@ -94,7 +94,8 @@ impl BatchSizer {
         }
     }
 
-    /// Shrinks the next batch after a failure that the size of this batch may have caused.
+    /// Shrinks the next batch. If a batch of one entry timed out, also doubles the deadline. Call
+    /// this after a failure that the batch's size may have caused.
     pub fn record_failure(&mut self, batch: BatchSize, elapsed_ms: u64) {
         if batch.entry_count <= 1 && elapsed_ms >= self.deadline_ms(batch) {
             self.deadline_doublings = (self.deadline_doublings + 1).min(DEADLINE_DOUBLINGS_MAX);

@@ -36,11 +36,11 @@ pub enum DeliveryOutcome {
 
 /// A request to resend entries.
 ///
-/// The type is reused as a *parking record*, for a delivered entry that is resent and then parked.
-/// The entry's outcome cannot show that parking, because `Delivered` overrides `Parked`. A parking
-/// record is stored under the key `!request_id` (bitwise NOT), and its fields change meaning:
-/// `completed` holds the parked entries, and `requested` those that were unparked again. So an
-/// entry is parked while it is in `completed` but not in `requested`.
+/// The type has a second use, as a *parking record*. It records that a delivered entry was resent
+/// and then parked. The entry's outcome cannot show this, because `Delivered` overrides `Parked`. A
+/// parking record has the key `!request_id` (bitwise NOT). Its `completed` holds the entries that
+/// were parked, and its `requested` holds those that were unparked again. So an entry is parked
+/// while it is in `completed` but not in `requested`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
     requested: EntryNumberSet,
@@ -398,9 +398,9 @@ impl ProgressLedger {
             .waiting_entries(sink, local_entries)
     }
 
-    /// Marks each of `local_entries` as removable if no sink needs it. Only saved outcomes count.
-    /// An unsaved outcome could be lost after the entry is deleted, and the sink's hourly delivery
-    /// report would then lack proof that the entry was delivered.
+    /// Marks each of `local_entries` as removable if no sink needs it. Only saved outcomes count,
+    /// because an unsaved outcome could be lost after the entry is deleted. The sink's hourly
+    /// delivery report would then lack proof that the entry was delivered.
     pub fn mark_removable(
         &mut self,
         segment: Segment,

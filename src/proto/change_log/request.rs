@@ -83,8 +83,9 @@ pub enum SinkRequest {
         bucket: BucketId,
         after: Blob,
     },
-    /// Merges delivery progress that an operator's command has just saved to a quorum. The progress
-    /// is sent directly, because the responding node's own replica may not have that write yet.
+    /// Makes the responding node merge delivery progress that an operator's command has just saved
+    /// to a quorum. The request carries the progress, because that node's replica may not have it
+    /// yet.
     MergeProgress {
         segment: Segment,
         progress: DeliveryProgress,

@@ -23,9 +23,9 @@ const READING_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// needs this long to get the time from the network.
 const BOOT_GRACE_PERIOD: Duration = Duration::from_secs(180);
 
-/// A trusted time (see `ExpiryTime::trusted_ms`) below this value (one year after 1970) means that
-/// the node has no clock history. Such a node starts its trusted time at 0 and counts up. It trusts
-/// its wall clock long before the count could reach a year.
+/// One year after 1970. A lower `ExpiryTime::trusted_ms` means that the node has no trusted time
+/// yet. Such a node starts that value at 0, and the value advances while the node runs. It never
+/// reaches a year that way, because the node trusts its wall clock long before.
 const TRUSTED_TIME_MIN_MS: u64 = 365 * 86_400_000;
 
 /// The monotonic clock and the wall clock, read at the same moment.
@@ -61,7 +61,7 @@ impl ExpiryTime {
 
     /// Returns the current time for the expiry check of a value written at `written_ms`. A value
     /// written after the last jump is checked against the wall time, and an older value against the
-    /// trusted time. A `written_ms` in the future also gets the trusted time. Such a timestamp was
+    /// trusted time. A `written_ms` in the future counts as older too. Such a timestamp was
     /// advanced to sort after an earlier write, so the value may really predate the jump.
     pub fn now_ms_for(self, written_ms: u64) -> u64 {
         if (self.jumped_at_ms..=self.wall_ms).contains(&written_ms) {
@@ -79,10 +79,10 @@ pub struct ClockHistory {
     /// The history is divided into windows that last [`CLOCK_TRUSTED_AFTER`]. This is the age of
     /// the current window.
     window_age_ms: u64,
-    /// The total of the forward jumps that are not trusted yet. Later backward jumps reduce it, but
-    /// never below 0. Index 0 is the total since the previous window began, and index 1 the total
-    /// since the current window began. When a window ends, index 1 is copied to index 0 and then
-    /// cleared. So a jump becomes trusted after one to two windows.
+    /// The total of the forward jumps that are not trusted yet: at index 0 since the previous
+    /// window began, and at index 1 since the current window began. Backward jumps reduce both
+    /// totals, but never below 0. When a window ends, the total at index 1 moves to index 0, and
+    /// index 1 restarts at 0. So a jump becomes trusted after one to two windows.
     untrusted_jump_ms: [u64; 2],
     /// The wall time after the last forward jump.
     jumped_at_ms: u64,
@@ -189,13 +189,13 @@ impl ClockHistory {
             sum_ms
         } else {
             // The clock jumped back across a reboot, but the sum of the jumps is not negative. That
-            // remainder may be just the time that the machine was off, so it is not reported.
+            // sum may be just the time that the machine was off, so it is not reported.
             0
         };
 
         let jump_size_ms = self.net_jump_ms.unsigned_abs();
-        // The larger the jump, the longer it is reported, up to a cap. For example, a jump of nine
-        // hours is reported for nine hours. After that it no longer matters.
+        // The report lasts as long as the net jump, up to a cap. For example, a jump of nine hours
+        // is reported for nine hours. After that it no longer matters.
         let report_duration_ms = jump_size_ms.min(2 * millis(CLOCK_TRUSTED_AFTER));
         self.report_remaining_ms = if jump_size_ms < millis(CLOCK_SKEW_MAX) {
             0

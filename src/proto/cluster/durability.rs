@@ -14,8 +14,8 @@
 //!   an intact journal and an earlier run of the process. If such a position is beyond this run's
 //!   starting position, it proves a loss.
 //! - [`JournalPosition::group_at_start`] does not advance across restarts until the check has
-//!   passed. Each start appends groups, so repeated restarts could otherwise reach the recorded
-//!   position and hide the loss.
+//!   passed. Each start appends groups. If they counted, repeated restarts could bring the journal
+//!   up to the recorded position and hide the loss.
 //! - A refilled journal gets a new id. A position with the new id replaces the recorded position,
 //!   and is never compared with it.
 //! - Except after a refill, a recorded position never decreases.
@@ -85,10 +85,9 @@ impl JournalGap {
     }
 }
 
-/// Returns the new id of a refilled journal. Its upper 32 bits are a hash of `previous_id`. By this
-/// hash, `find_gap` recognizes that the refill has recovered all writes acked under `previous_id`.
-/// The lower 32 bits are random, so a second rollback and refill of the same disk yields a
-/// different id.
+/// Returns the new id of a refilled journal. Its upper 32 bits are a hash of `previous_id`, so that
+/// `find_gap` can tell that the refill has recovered the writes acked under that id. The lower 32
+/// bits are random, so a second rollback and refill of the same disk yields a different id.
 pub fn refilled_journal_id(previous_id: u64, random: u64) -> u64 {
     predecessor_hash(previous_id) << 32 | random >> 32
 }
@@ -226,9 +225,10 @@ pub enum JournalVerdict {
 ///
 /// The node queries every peer that may have recorded a position. After the deadline, responses
 /// from a majority (counting this node) are enough, so a permanently dead peer cannot block the
-/// check. This rarely misses a loss. A node gossips its positions soon after each ack, so several
-/// peers usually hold its last report, and all of them would have to be dead. Without a majority
-/// the check keeps waiting: no write could be acked anyway, and an operator must intervene.
+/// check. A majority rarely misses a loss: a node gossips its positions soon after each ack, so
+/// several peers usually hold its last report, and all of those would have to be dead. Without a
+/// majority the check keeps waiting: no write could be acked anyway, and an operator must
+/// intervene.
 #[derive(Debug, Clone)]
 pub struct JournalCheck {
     local_position: JournalPosition,
@@ -289,9 +289,9 @@ impl JournalCheck {
 /// The node then accepts entries from leaders at or above the safe term, because it has made no
 /// promise in those terms. It rejects a leader below the safe term by responding with a higher
 /// term, as usual in Raft. It neither votes nor stands for election until its last entry has at
-/// least the safe term. That entry proves that the node has caught up. Its leader was elected
-/// without this node's vote, so Raft guarantees that the leader held all committed entries. Those
-/// precede the leader's own entries in the log, so this node now holds them too.
+/// least the safe term. That entry proves that the node has caught up. The leader that created the
+/// entry was elected without this node's vote, so Raft guarantees that it held all committed
+/// entries. Those precede the new entry in the log, so this node now holds them too.
 ///
 /// In a group of three voters, the other two must elect that leader. If one of them is permanently
 /// dead, an operator must intervene.

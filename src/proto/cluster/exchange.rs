@@ -35,9 +35,9 @@ pub const RESPONSE_TIMEOUT_MS: u64 = 2_000;
 /// The pause between two samples. A sample is the difference between the owners' Merkle leaves at
 /// one moment.
 pub const SAMPLE_INTERVAL_MS: u64 = 1_000;
-/// The leaves are sampled again after this many pages of fingerprints, so that the search can stop
-/// early. Hinted handoff (the delivery of writes that an owner missed) may have removed the
-/// difference meanwhile.
+/// The leaves are sampled again after this many pages of fingerprints. The search stops early if
+/// the difference has disappeared, for example through hinted handoff (the delivery of writes that
+/// an owner missed).
 const PAGES_PER_SAMPLE: u32 = 4;
 /// Once this many differing keys are held in memory, they are repaired before the search continues.
 pub const DIFFERING_KEYS_MAX: usize = 2_000;
@@ -121,7 +121,7 @@ pub enum ExchangeEffect<K> {
     /// [`ReplicaComparison::handle_sent`].
     Send {
         request_id: u64,
-        /// Each key with the other owner's fingerprint.
+        /// Each key, paired with its fingerprint on the other owner.
         keys: Vec<(K, Option<u64>)>,
     },
 }
@@ -326,8 +326,8 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         }
 
         // Skip a key that changed during the pause, because a write may be in flight. In `Settled`
-        // mode, however, repair the key if it still differs. A partition in that mode has no recent
-        // writes, so the change is usually a third replica repairing only one of the two owners.
+        // mode, however, repair the key if it still differs. That mode means no recent writes, so
+        // the usual cause of the change is that a third replica repaired one of the two owners.
         let is_settled = self.mode == CompareMode::Settled;
         self.differing_keys.retain(|key, pair| {
             let Some(current) = fingerprints.get(key) else {

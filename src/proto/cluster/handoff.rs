@@ -86,7 +86,8 @@ struct SourceCopy<K> {
     pending_object_count: usize,
 }
 
-/// Copies one partition to this node, within one epoch (version of the partition's ownership).
+/// Copies one partition to this node. A pull is valid for one epoch, that is, one version of the
+/// partition's ownership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull<K> {
     sources: Vec<NodeId>,
@@ -94,9 +95,9 @@ pub struct Pull<K> {
     /// Whether this node already has data of the partition. If so, the pull requests digests first.
     has_local_data: bool,
     /// For each source, the key up to which its data is durable here. A failed copy resumes after
-    /// that key. New writes to earlier keys are not missed, because they reach this node directly.
-    /// The source adopted the new epoch before it sent its first page, and in that epoch every
-    /// write is also sent to the new owners.
+    /// that key. Resuming misses no new write to an earlier key. The source switched to this epoch
+    /// before it sent its first page, and in this epoch every write is also sent directly to this
+    /// node.
     cursors: BTreeMap<NodeId, K>,
     /// The index of the next source to try, modulo the number of sources.
     next_source_index: usize,
@@ -328,8 +329,8 @@ impl<K: Clone> Pull<K> {
         self.pending_effect = Some(PullEffect::SourceMerged { from });
     }
 
-    /// Moves on to the next source after a refusal. The current source may be unreachable, may not
-    /// have adopted the epoch, or may not have the complete partition itself.
+    /// Moves on to the next source after a refusal. A source counts as refusing if it is
+    /// unreachable, has not switched to this epoch yet, or lacks part of the partition.
     pub fn handle_refusal(&mut self, request_id: u64, now_ms: u64) {
         if self.current_copy.is_some() && request_id == self.current_request_id {
             self.abandon_source(now_ms);
@@ -342,8 +343,8 @@ impl<K: Clone> Pull<K> {
         self.current_request_id += 1;
         self.current_copy = None;
 
-        // Pause once every unmerged source has been tried. The sources may need time to adopt the
-        // epoch, or may be down.
+        // Pause once every unmerged source has been tried. The sources may need time to switch to
+        // this epoch, or may be down.
         let tried_count = self.next_source_index % self.sources.len().max(1);
         let is_round_over = tried_count == 0
             || self

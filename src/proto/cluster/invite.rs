@@ -99,7 +99,7 @@ impl JoinToken {
             unreachable!("a token must be representable: {error}")
         });
 
-        // Saturating is harmless: `parse` rejects a token as too long well before 16 bits overflow.
+        // Capping the length is harmless: `parse` would reject such a long token anyway.
         let len_bytes = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
         let bytes = [&[VERSION][..], &len_bytes, &body].concat();
         let crc = checksum::crc32c(&[&bytes]).to_le_bytes();

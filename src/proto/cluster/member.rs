@@ -1,9 +1,10 @@
 //! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. This module
 //! adds goodbyes (notices of an orderly exit) and a local health score, which measures how much
-//! this node's event loop lags. From these and SWIM's state it derives the *view*: each peer's
-//! state as this node sees it. Every message carries the sender's gossip record, which holds its
-//! status report and any goodbye. The detector neither admits members nor assigns data to them.
-//! Members come from the cluster's Raft-replicated state through [`Membership::add_peer`].
+//! this node's event loop lags. Every message carries the sender's gossip record, which holds its
+//! status report and any goodbye. From these records and SWIM's state, the module derives the
+//! *view*: each peer's state as this node sees it. The detector neither admits members nor assigns
+//! data to them. Members come from the cluster's Raft-replicated state through
+//! [`Membership::add_peer`].
 //!
 //! Invariants:
 //! - A message is handled only after its cluster and sender are checked.
@@ -145,7 +146,7 @@ pub struct Membership {
     peers: BTreeMap<NodeId, Peer>,
     /// This node's gossip record, which every outgoing message carries.
     local_record: GossipRecord,
-    /// The monotonic time that corresponds to the wall time in `local_record`.
+    /// The monotonic time at which the wall time in `local_record` was last updated.
     clock_read_at_ms: u64,
     effects: VecDeque<MemberEffect>,
     /// The local health score. 0 is healthy, and lags of the event loop raise it.
@@ -304,8 +305,8 @@ impl Membership {
         result
     }
 
-    /// Runs the timers that are due. If the call is late, the operating system has not scheduled
-    /// this process in time. That lag is recorded in the health score first.
+    /// Runs the timers that are due. A late call means that the operating system did not schedule
+    /// this process in time, so the lag may worsen the health score.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         let due_ms = self.poll_timeout().unwrap_or(now_ms);
         let lag_ms = now_ms.saturating_sub(due_ms);
@@ -351,10 +352,10 @@ impl Membership {
         }
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
-            // There is nothing to gossip, so pause this timer. `paused_gossip` may already hold
-            // another timer, because `foca` starts a second gossip timer when it reconnects. Only
-            // `foca` knows which of the two is current, so pass it the displaced timer instead of
-            // dropping that timer.
+            // There is nothing to gossip, so pause this timer. It may displace another timer from
+            // `paused_gossip`, because `foca` starts a new gossip timer when it reconnects. The
+            // displaced timer may be the valid one, and only `foca` can tell. So let `foca` handle
+            // the displaced timer.
             if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
                 let _ignored: Result<_, _> = self
                     .swim
@@ -404,10 +405,10 @@ impl Membership {
             .map(|(record, _)| &record.report)
     }
 
-    /// Detects a node that runs with an outdated incarnation number. Returns the highest number
-    /// known for `node`, if its last message had a lower one. Such messages are always ignored, so
-    /// the node must restart with a higher number. The known numbers come from `foca`, from the
-    /// node's gossip record, and from the caller (`stored_incarnation`).
+    /// Returns the highest known incarnation number of `node`, if the node's last message carried a
+    /// lower number. Such a node must restart with a higher number, because its messages are
+    /// ignored. The known numbers come from `foca`, from the node's gossip record, and from
+    /// `stored_incarnation`.
     pub fn higher_incarnation_of(
         &self,
         node: NodeId,
@@ -595,11 +596,11 @@ impl Membership {
         }
     }
 
-    /// Clears suspicions that have outlasted their timeout. This happens after this node was
-    /// declared down: `foca` then rejoins under a new identity and drops its suspicion timers.
-    /// Without a timer, only a refutation ends a suspicion, but the suspect may never have learned
-    /// of the suspicion. So this function marks a suspect alive if it has sent a message since the
-    /// suspicion's deadline. A silent suspect is probed again later, and suspected anew.
+    /// Ends suspicions whose timer was lost. When this node is declared down, `foca` rejoins under
+    /// a new identity and drops its suspicion timers. A suspect that never learned of the suspicion
+    /// does not refute it, and would stay suspect for ever. So mark a suspect alive if it has sent
+    /// a message since the suspicion's deadline. A silent suspect is probed again later, and
+    /// suspected anew.
     fn clear_overdue_suspicions(&mut self, now_ms: u64) {
         let suspicion_timeout_ms = millis(SUSPICION_TIMEOUT * (1 + u32::from(self.health_score)));
         let is_overdue_but_alive = |peer: &Peer| {

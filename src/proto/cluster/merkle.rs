@@ -53,9 +53,8 @@ pub struct SearchScope {
 pub struct LeafSet([u64; LEAF_COUNT / 64]);
 
 pub fn leaf_of(key: &[u8]) -> u8 {
-    // The seed makes this hash independent of the hash that assigns keys to partitions. The
-    // partitioning hash is unsuitable, because its top byte is the same for all keys of a
-    // partition.
+    // The seed makes this hash independent of the hash that assigns keys to partitions. That hash
+    // has the same top byte for all keys of a partition, so it cannot be reused here.
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 

@@ -10,26 +10,24 @@
 //! attaches its floor. A receiver with a higher floor refuses the object ([`PurgeFloor::refuses`]).
 //! The sender then reads the object again.
 //!
-//! A purge therefore has two steps. First, all members check the tombstones and then raise their
-//! floors. Second, after all members have confirmed, the owners remove the tombstones. A copy that
-//! was read before the check carries an outdated floor, so every member refuses it. A read after
-//! the check finds the tombstone or nothing.
+//! A purge has two steps. First, every cluster member checks the first two conditions and then
+//! raises its floor. Second, after all members have agreed, the owners remove the tombstones. A
+//! copy that was read before the check carries an outdated floor, so every member refuses it. A
+//! read after the check finds the tombstone or nothing.
 //!
-//! The floor does not block the repair of old values, because the attached floor shows when an
-//! object was read, not when it was written. An owner that has lost an old live value can still get
-//! it back from another owner.
+//! The floor does not block the repair of old values that are still live. A repair reads the value
+//! anew, so the copy carries the sender's current floor, however long ago the value was written.
 //!
-//! A node adopts any higher floor that it sees. This can make a purge fail, because a node agrees
-//! only to a floor above its own. If the node learns the new floor from another member before the
-//! purge's request arrives, it refuses the request. A refused purge removes nothing.
+//! A node agrees to a purge only if the proposed floor is above its own. It also adopts any higher
+//! floor that it sees in a message. So a node refuses a purge if the new floor reaches it through
+//! another member before the purge's request does. A refused purge removes nothing.
 //!
 //! A purge runs only while the partition's owners are not changing, and only in the partition's
 //! current epoch (ownership version). A new owner need not inherit a floor, because copies read in
 //! an earlier epoch are refused as stale.
 //!
 //! Expiry is checked against [`ExpiryTime`], which ignores recent forward jumps of the wall clock.
-//! A wrong clock could otherwise cause live values to be purged, and correcting the clock would not
-//! restore them.
+//! Trusting such a jump could purge live values irreversibly.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -99,10 +97,9 @@ impl PurgeEligibility {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgeFloor {
     current: u64,
-    /// The floor that an incoming copy must carry if this node holds the copy's key. Copies of
-    /// other keys must carry `current`. Agreeing to a purge raises only `current`. `enforced`
-    /// catches up when the purge first removes a tombstone on this node. See `refuses` for the
-    /// reason.
+    /// The minimum floor for an incoming copy of a key that this node holds. For other keys, the
+    /// minimum is `current`. Agreeing to a purge raises only `current`. `enforced` catches up when
+    /// the purge first removes a tombstone on this node. See `refuses` for the reason.
     enforced: u64,
 }
 
@@ -147,9 +144,9 @@ impl PurgeFloor {
     /// There is one exception. Until the purge first removes a tombstone on this node, the node
     /// still accepts a copy that carries the previous floor, provided that the node holds the key.
     /// - The exception is safe, because the local object still records any deletion.
-    /// - The exception is necessary. A refused sender would adopt the new floor, and could then no
-    ///   longer agree to the purge. One frequently written key could thus block every purge of its
-    ///   partition.
+    /// - The exception is necessary. A refused sender would adopt the new floor, and would then
+    ///   refuse the purge, whose floor is no longer above its own. One frequently written key could
+    ///   thus block every purge of its partition.
     /// - The exception must end at the first removal, because an object that is recreated after its
     ///   removal has no record of the deletion.
     pub fn refuses(self, floor_at_read: u64, holds_key: bool) -> bool {
@@ -189,10 +186,10 @@ pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> 
 }
 
 /// Whether a Paxos proposal may still be running on `cell`, the Paxos state of a strongly
-/// consistent key. Such a cell must not be purged, although it looks like a tombstone during the
-/// key's first write. A partition records the highest timestamp of its purged cells, and uses it as
-/// the Paxos promise of every key without a cell. Purging this cell would raise that promise. That
-/// would hide the outcome of this write, and of other keys' first writes in the partition.
+/// consistent key. During the key's first write, the cell has no value and looks like a tombstone,
+/// but it must not be purged. The reason is that all keys without a cell share one Paxos promise:
+/// the highest timestamp of any cell purged from the partition. Purging this cell would raise that
+/// promise, and so hide the outcome of every first write running in the partition.
 pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()
@@ -327,9 +324,9 @@ impl<K: Clone> Purge<K> {
         }
     }
 
-    /// Handles a member's refusal of a request. A refused removal is not retried, because the
-    /// member would refuse again: it has lost its floor or moved to another epoch. Retries would
-    /// only delay the partition's next purge.
+    /// Handles a member's refusal of a request. Before the removal phase, this aborts the purge. A
+    /// refused removal is not retried, because the member has lost its floor or moved to another
+    /// epoch, and would refuse again. Retries would only delay the partition's next purge.
     pub fn handle_refusal(&mut self, from: NodeId) {
         match self.phase {
             PurgePhase::Removing => self.handle_removed(from),

@@ -1,7 +1,7 @@
 //! Summarises a node's copy of a partition. For each bucket, the summary holds a Merkle tree, a key
-//! count and a byte count. All of these are sums over the stored objects, even the tree's hashes,
-//! which are combined by wrapping addition. So a write just subtracts the old object's contribution
-//! (its [`Footprint`]) and adds the new object's.
+//! count and a byte count. All of these are sums over the stored objects: the tree combines hashes
+//! by wrapping addition. So a write just subtracts the old object's contribution (its
+//! [`Footprint`]) and adds the new object's.
 
 use serde::{Deserialize, Serialize};
 
@@ -142,8 +142,8 @@ impl PartitionSummary {
 
     /// If [`TREES_MAX`] buckets already store Merkle leaves, drops the leaves of the smallest one.
     /// A bucket without leaves must be scanned in full to find the keys that differ between
-    /// replicas. That scan is cheapest for the smallest bucket. If the bucket grows, the daily disk
-    /// scan (scrub) rebuilds its leaves.
+    /// replicas. That scan is cheapest for the smallest bucket. If that bucket later grows, the
+    /// daily disk scan (scrub) rebuilds its leaves.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|entry| entry.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self

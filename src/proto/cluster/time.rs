@@ -9,16 +9,16 @@ use crate::mutant::Mutant;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// The largest difference at which clocks still agree. It applies only if there are at least three
-/// nodes and all their clocks are known. In other cases the stricter `CLOCK_SKEW_MAX` applies.
-/// Clocks without NTP drift apart by minutes a year, which must not stop a cluster. A wrong time
-/// zone is off by at least 30 minutes, so it is still detected.
+/// The largest difference at which clocks still agree. It is large enough to tolerate clocks
+/// without NTP, which drift apart by minutes a year. It is small enough to detect a wrong time
+/// zone, which is off by at least 30 minutes. With fewer than three nodes, or if some node's clock
+/// is unknown, the stricter `CLOCK_SKEW_MAX` applies instead.
 const DRIFT_MS_MAX: u64 = 25 * 60_000;
 /// The longest expected delay of a gossiped clock report. A node uses its local clock as the
 /// cluster's time if that clock is at most this far from the median.
 pub const REPORT_DELAY_MS_MAX: u64 = 1000;
-/// A node timestamps new versions of values with its local clock only if that clock is at most this
-/// far from the median. The value is the usual delay of a clock report.
+/// A node timestamps writes with its local clock only if that clock is at most this far from the
+/// median. 2 ms is the usual delay of a clock report.
 const TIMESTAMP_TOLERANCE_MS: u64 = 2;
 
 /// Limits how much a slightly late report lowers this node's estimate of a peer's clock. A report
@@ -103,8 +103,8 @@ impl ClusterTime {
     }
 
     /// Derives the cluster's time. `node_count` is the number of nodes that own data, and
-    /// `clocks_ms` has those of their clocks that are known. Returns `None` if too few clocks are
-    /// known to detect a wrong clock.
+    /// `clocks_ms` has one entry for each such node whose clock is known. Returns `None` if too few
+    /// clocks are known to detect a wrong clock.
     pub fn from_clocks(local_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> Option<Self> {
         Self::derive_preferring_local_clock(local_ms, clocks_ms, node_count, REPORT_DELAY_MS_MAX)
     }
@@ -141,8 +141,8 @@ impl ClusterTime {
                 .map_or(0, |(last, first)| last - first)
         };
 
-        // The median of all clocks is stable. The median of a subset can jump when the missing
-        // nodes return. To keep that jump small, a subset must agree more closely.
+        // If some clocks are unknown, the median can jump when their nodes return. To keep that
+        // jump small, the known clocks must then agree more closely.
         let is_median_stable = clocks_ms.len() == node_count && node_count > 2;
         let tolerance_ms = if is_median_stable {
             DRIFT_MS_MAX

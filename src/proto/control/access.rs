@@ -14,8 +14,8 @@ use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 /// holds in memory.
 const TOKENS_MAX: usize = 10_000;
 /// How many removed tokens are remembered, so that a request with a removed token can be reported
-/// under the token's name. The list takes under 100 KiB, and each refused request searches it
-/// linearly.
+/// under the token's name. This limit keeps the list under 100 KiB, and bounds the linear search
+/// that each refused request makes.
 const REMOVED_TOKENS_MAX: usize = 1000;
 /// The maximum number of sessions per user, enough for all of a person's browsers. A sign-in beyond
 /// the limit ends the user's oldest session.

@@ -311,8 +311,9 @@ impl State {
             return Err(Reason::Full.because(format!("an app has at most {SECRETS_MAX} secrets")));
         }
 
-        // Report a change even if the value is the same. `Unchanged` adds no audit entry, so a
-        // caller could test a guess of the secret by setting it and checking the audit log.
+        // Report a change even if the value is the same. `Unchanged` would add no audit entry. A
+        // caller could then set a guess as the secret, and learn from the missing entry that the
+        // guess was right.
         match secrets.insert(name, value) {
             Some(_) => Ok(Applied::Changed),
             None => Ok(Applied::Created),
@@ -368,9 +369,9 @@ impl State {
         Applied::Created
     }
 
-    /// Returns the internal archive bucket for the app objects in `objects_bucket`. Each object
-    /// stores the idempotency keys of the calls to it, and moves the older keys to the archive.
-    /// Returns `None` until an object first needs the archive.
+    /// Returns the internal archive bucket for the app objects in `objects_bucket`. An object
+    /// records the idempotency key of each call that it receives, and moves its older keys to the
+    /// archive. Returns `None` until an object first needs the archive.
     pub fn archives_bucket_of(&self, objects_bucket: BucketId) -> Option<&Bucket> {
         self.buckets.get(&archives_bucket(objects_bucket))
     }

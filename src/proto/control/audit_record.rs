@@ -241,7 +241,7 @@ fn task_record(state: &State, command: &TaskCommand) -> AuditRecord {
                 | tasks::TaskChange::Decide { .. } => Action::Internal,
             };
 
-            // A source (a scheduled import) is run by a task of the same name. Report a change of
+            // A source (a scheduled import) is run by a task of the same name. Audit a change of
             // that task as a change of the source.
             let kind = if state.sections.sources.contains_key(name) {
                 Source

@@ -19,8 +19,8 @@ use ringfort_base::limits::BUCKETS_MAX;
 
 impl Bucket {
     /// Returns a copy of this bucket with a new definition. Changing the replica count `n` or the
-    /// quorums `r` and `w` may start a transition in `layout`: a period in which both the old and
-    /// the new values apply.
+    /// quorums `r` and `w` may start a transition in `layout`. During the transition, both the old
+    /// and the new values apply.
     pub(super) fn with_definition(
         &self,
         definition: Definition,
@@ -311,8 +311,9 @@ impl State {
             .filter_map(|name| presence::parse_rows_bucket_name(name))
     }
 
-    /// Advances the layout's transitions (changes of partition owners or quorums). A transition may
-    /// have been waiting only for a removed bucket's quorum.
+    /// Advances the layout's transitions (changes of partition owners or quorums). A transition
+    /// waits until enough nodes are in sync for every bucket's quorums, so removing a bucket can
+    /// unblock it.
     fn advance_layout_after_bucket_removal(&mut self) {
         let replications = self.all_bucket_quorums();
         self.layout.advance_transitions(&replications);
@@ -331,10 +332,10 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // Older releases lack the next two checks, yet all nodes must reach the same result. They
-        // do, because those releases run only below format level 4 (the cluster-wide version of the
-        // data formats). There both checks always pass: the state records neither restores that
-        // replace a bucket nor the app's declared buckets.
+        // Older releases lack the next two checks, but still reach the same result. Those releases
+        // run only below format level 4 (the data formats of release 0.6.0). Below that level both
+        // checks always pass, because the state records neither in-place restores nor the buckets
+        // that the deployed app declares.
         self.check_not_being_replaced(&name)?;
         if let Some(declared_buckets) = self.declared_app_buckets() {
             self.check_not_declared_by_app(declared_buckets, &name)?;

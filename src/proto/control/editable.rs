@@ -46,8 +46,8 @@ impl State {
     }
 
     /// Returns an opaque tag for a resource's secrets. A form in the web console carries the tag
-    /// instead of the secrets. When the form is saved, a different tag shows that the secrets have
-    /// changed.
+    /// instead of the secrets. If the submitted tag differs from the current tag, the secrets have
+    /// changed since the form was loaded.
     pub fn secrets_tag(&self, kind: Editable, name: &str) -> String {
         self.hmac_of_digest(kind, name, self.secrets_digest(kind, name))
     }

@@ -2,7 +2,7 @@
 //!
 //! After each message from its leader, a voter promises not to vote for another node for one *lease
 //! period*. The election timeout is one lease period plus a random delay of up to one more period.
-//! Each attempt picks a new delay, so two voters cannot block each other forever.
+//! Each attempt picks a new delay, so two candidates cannot split the vote forever.
 //!
 //! When the timeout expires, the voter first asks the others whether they would vote for it (a
 //! pre-vote). A voter grants a pre-vote only if it has lost contact with the leader. The asking
@@ -51,9 +51,8 @@ pub struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// Starts the timer. For the first lease period, the node acts as if it had a leader. The
-    /// reason is that it may have promised a leader, just before a restart, not to vote for another
-    /// node.
+    /// Starts the timer. For the first lease period, the node acts as if it had a leader. The node
+    /// may have just restarted, and its earlier promise not to vote may still be in force.
     pub fn new(local_id: NodeId, lease_ms: u64, now_ms: u64, random: u64) -> Self {
         let timeout_ms = lease_ms + random % lease_ms.max(1);
         let last_leader_contact_ms = Some(now_ms);

@@ -43,7 +43,14 @@ impl State {
         }
     }
 
-    pub(super) fn add_chunks_bucket(&mut self, file_bucket_id: BucketId, definition: &Definition) {
-        self.add_bucket(chunks_bucket(file_bucket_id), chunks_definition(definition));
+    pub(super) fn add_chunks_bucket(
+        &mut self,
+        file_bucket_id: BucketId,
+        file_bucket_definition: &Definition,
+    ) {
+        self.add_bucket(
+            chunks_bucket(file_bucket_id),
+            chunks_definition(file_bucket_definition),
+        );
     }
 }

@@ -90,8 +90,8 @@ pub enum DeviceRejection {
     NotYetValid,
     /// The token is restricted to certain sites (clusters), and this site is not among them.
     OtherSite,
-    /// Since the token was verified, its fleet was removed, or the fleet's definition has lost the
-    /// token's signing key or an access pattern.
+    /// The token's fleet has changed after the token was verified: the fleet was removed, or its
+    /// definition no longer has the token's signing key or one of the earlier access patterns.
     FleetChanged,
 }
 

@@ -4,9 +4,9 @@
 //!
 //! The restored or recovered state may be stale, so clients may hold higher numbers than it
 //! records. Those numbers may even belong to tasks, registers or documents that the state lacks.
-//! Therefore all new numbers start above a lower bound, the *floor*. A restore derives the floor
-//! from the current time. That floor exceeds all earlier numbers, because the clock advances faster
-//! than numbers are issued. A recovery adds a large constant to the floor.
+//! Therefore all new numbers start above a lower bound, the *floor*. A recovery raises the floor by
+//! a large constant. A restore derives the floor from the current Unix time, which exceeds all
+//! earlier numbers because the clock advances faster than numbers are issued.
 
 use super::State;
 use crate::applied::Applied;
@@ -53,9 +53,9 @@ impl State {
         self.sections.timestamp_floors.get(&bucket).copied()
     }
 
-    /// How many times the control state was recovered after a loss. Each recovery advances the
-    /// layout version by 2^32, which equals `FENCE_RECOVERY_INCREMENT`. Ordinary layout changes
-    /// never add up to that much, so a division gives the count.
+    /// How many times the control state was recovered after a loss. Each recovery adds
+    /// `FENCE_RECOVERY_INCREMENT` (2^32) to `layout.version`. All other increments of that version
+    /// total far less, so an integer division gives the count.
     pub fn recovery_count(&self) -> u64 {
         self.layout.version / FENCE_RECOVERY_INCREMENT
     }

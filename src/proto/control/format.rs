@@ -79,9 +79,9 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Whether a node understands the peer messages that `level` introduced. This can be true
-    /// before the whole cluster reaches `level`. Until the cluster does, send the node only
-    /// messages that make it store nothing in a new format.
+    /// Whether a node understands the peer messages that `level` introduced. An upgraded node
+    /// understands them before the cluster reaches `level`. Until then, the caller must not send a
+    /// message that makes the node store data in the new format.
     pub fn node_understands_level(&self, node: NodeId, level: FormatLevel) -> bool {
         self.level() >= level
             || self
@@ -102,8 +102,8 @@ impl State {
 
         let members: Vec<_> = self.current_members().map(|(_, member)| member).collect();
 
-        // Skip the only member of a cluster if it has not announced its release yet. A cluster's
-        // first node raises the level before it announces its release.
+        // A cluster's first node raises the level before it announces its release. So in a one-node
+        // cluster, do not check a release name that is still empty.
         let must_check = |release_name: &str| !release_name.is_empty() || members.len() > 1;
         if let Some(outdated_member) = members
             .iter()
@@ -145,8 +145,8 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Fails if the cluster is below `required_level`. So a command is refused if the Raft log has
-    /// it before the `RaiseFormatLevel` command that it needs.
+    /// Fails if the cluster is below `required_level`. A command that needs this level is therefore
+    /// accepted only if a matching `RaiseFormatLevel` precedes it in the Raft log.
     pub(crate) fn check_level(&self, required_level: FormatLevel) -> Result<(), Refused> {
         if required_level <= self.level() {
             return Ok(());

@@ -3,11 +3,11 @@
 //!
 //! If a majority of the voters is reset to older disk contents, those voters reissue terms, indexes
 //! and ids. Raft then cannot distinguish the new entries from the lost ones. Therefore each new
-//! leader begins a *branch* with a random id. Every non-blank entry (a command or a membership
-//! change) belongs to the latest branch.
+//! leader appends an entry with a random id. That entry begins a *branch*, which contains all
+//! non-blank entries (commands and membership changes) up to the next branch.
 //!
-//! The *tip* of a log prefix is the branch id and index of its last non-blank entry. Two prefixes
-//! of the same length are equal if their tips are equal.
+//! The *tip* of a log prefix identifies its last non-blank entry, by branch id and log index. Two
+//! prefixes of the same length are equal if their tips are equal.
 //!
 //! The design follows the timelines of PostgreSQL and the failover log of Couchbase.
 
@@ -288,7 +288,7 @@ impl State {
     /// `applied_end_index` is the index after the last entry that the node has applied.
     pub fn first_bucket_to_drop(&self, applied_end_index: u64, new_state: &Self) -> Option<u32> {
         // A node switches to a forked history only after a recovery from the loss of most voters.
-        // Every such recovery increments `generation`.
+        // Every recovery raises `generation`, so without a higher generation there is no fork.
         if new_state.generation <= self.generation {
             return None;
         }

@@ -59,8 +59,8 @@ impl State {
     /// Returns the rolled-back versions, except those that an admin has since installed again.
     pub fn rolled_back_versions(&self) -> Vec<VersionId> {
         // A rolled-back version counts as reinstalled if it is running. The exception is a Ringfort
-        // release whose rollback is still in progress, because machines run it until their turn to
-        // roll back.
+        // release whose rollback is still in progress: each machine runs that release until its
+        // turn to roll back.
         let release_being_rolled_back = self
             .upgrade
             .rollout

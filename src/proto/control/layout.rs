@@ -311,9 +311,9 @@ impl State {
         self.invalidate_fencing_tokens(|_, _| may_have_lost_writes);
     }
 
-    /// Commits a plan for [`Self::target_candidates`], unless the layout already has these
-    /// candidates. Also does nothing while any transition serves reads from its new owners. Those
-    /// owners cannot be changed, so the layout would refuse the plan.
+    /// Commits a plan that assigns the partitions to [`Self::target_candidates`]. Does nothing if
+    /// the layout already has these candidates, or if a partition in transition already serves
+    /// reads from its new owners. Those owners are fixed, so the layout would refuse the plan.
     fn commit_target_layout(&mut self) {
         let target_candidates = self.target_candidates();
         if target_candidates == self.layout.candidates

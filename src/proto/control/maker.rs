@@ -1,9 +1,8 @@
 //! Revokes invites and sign-in links when their issuer loses access. There are two kinds of invite:
 //! for a new node, and for a second site (another cluster that shares data with this one).
 //!
-//! A node invite or a sign-in link is valid only while its issuer is an admin and has the same
-//! token or password as at the time of issue. [`super::operations`] stores the issuer of each
-//! invite.
+//! A node invite or a sign-in link is valid only while its issuer remains an admin with an
+//! unchanged token or password. [`super::operations`] stores the issuer of each invite.
 
 use serde::{Deserialize, Serialize};
 
@@ -76,8 +75,9 @@ pub fn is_invite_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
             .is_some_and(|issuer| issuer.still_authorizes(state, now_ms))
 }
 
-/// Whether the pending invite for a second site is revoked. That is the case if its issuer is
-/// unknown, is a token that is no longer valid, or is a user who has lost access to the data.
+/// Whether the pending invite for a second site is revoked. An invite from a token is revoked once
+/// the token is invalid. An invite from a user is revoked once the user loses access to the data.
+/// An invite whose issuer is unknown counts as revoked.
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     let Some((via, name)) = &state.sections.operations.site_invite_issuer else {
         return true;

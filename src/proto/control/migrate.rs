@@ -36,8 +36,8 @@ pub(super) enum VersionedRule {
     RedefinesRefusedStatesBucket,
     /// The audit entry of a recovery has a typed record as well as its text.
     RecoveriesHaveAuditRecords,
-    /// Applies to a bucket that a restore has closed to reads and writes. When that bucket is
-    /// removed, its sinks (exports of changes) are kept if they also export other buckets.
+    /// A sink (an export of changes) with several buckets survives the removal of a bucket that a
+    /// restore has closed to clients. Older releases removed the whole sink.
     KeepsSinksOfOpenBuckets,
     /// Rolled-back versions are recorded, so that they are not installed again automatically.
     RecordsRollbacks,

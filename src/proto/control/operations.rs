@@ -30,8 +30,8 @@ pub struct AdminOperations {
     /// Who issued the latest invite for a second site (another cluster): the authentication method,
     /// and the name of the user or token. Cleared when that user or token is removed.
     pub(super) site_invite_issuer: Option<(Via, String)>,
-    /// The release that an admin last verified, and the time of that verification. Cleared when the
-    /// release is cancelled or its rollout begins.
+    /// The release that an admin last verified, and the time of that verification. Cleared when an
+    /// admin cancels the upgrade to that release or begins its rollout.
     pub(super) verified_release: Option<(Detail, u64)>,
     /// The node that was last allowed to restart, and when.
     last_restart: Option<(NodeId, u64)>,

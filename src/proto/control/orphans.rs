@@ -18,9 +18,9 @@ use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// The maximum number of field names collected per bucket. The names help to recognize the internal
-/// bucket in which a `map` bucket stores its strong (linearizable) fields. No map has more strong
-/// fields than this, so collecting more names would not help.
+/// The maximum number of JSON field names collected per bucket. A `map` bucket stores its strong
+/// (linearizable) fields in an internal bucket, which the rescue recognizes by these names. No map
+/// has this many strong fields, so a bucket with more names cannot be such an internal bucket.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {
@@ -169,9 +169,9 @@ impl State {
         adopted_buckets
     }
 
-    /// Guesses the strong fields of a lost map, assuming that `bucket` stored their values. Looks
-    /// for existing maps whose strong fields include all fields found in `bucket`, and returns the
-    /// smallest such set.
+    /// Guesses the strong fields of a lost map, assuming that `bucket` stores their values. The
+    /// guess is the strong field set of an existing map: the smallest set that includes every field
+    /// found in `bucket`.
     fn matching_strong_fields(&self, bucket: &StoredBucket) -> Option<BTreeSet<String>> {
         let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
         let existing_field_sets = self

@@ -4,8 +4,9 @@
 //!
 //! The node that proposes a departure first checks that it is safe, for example that enough Raft
 //! voters are up. Two concurrent departures could each pass that check, yet be unsafe together. So
-//! the state counts departures, and each command carries the count that its proposer has seen. The
-//! second command then has a stale count, is refused, and must be validated again.
+//! the state counts departures, and each command carries the count that its proposer has seen. Of
+//! two concurrent commands, the second has a stale count and is refused. Its proposer must repeat
+//! the check.
 
 use std::collections::BTreeSet;
 

@@ -119,9 +119,9 @@ impl State {
                 let user_digest = self.definition_digest(Editable::User, name);
                 digest(&(user_digest, self.groups_of(name)))
             }
-            // Hash only the fleet's volume (its hourly write limit). An app deployment sends a
-            // `Put` and then `SetVolume`. If this digest covered the definition, the `Put` would
-            // make `SetVolume` fail its precondition.
+            // Hash only the fleet's volume (its hourly write limit), not its definition. An app
+            // deployment sends `Put` and then `SetVolume`, both based on the same state. `Put`
+            // changes the definition, which must not fail the precondition of `SetVolume`.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
                 digest(&self.fleet_bytes_per_hour(name))
             }

@@ -1,7 +1,7 @@
 //! Recovery rebuilds the control state from one surviving node after a majority of the Raft voters
 //! is permanently lost. The lost voters may have committed entries that the survivor never
-//! received. So recovery skips every id and version that they may have issued, and trusts no state
-//! that depends on their reports.
+//! received. So recovery skips every id, version and fencing token that those entries may have
+//! issued.
 
 use std::collections::BTreeSet;
 
@@ -131,11 +131,12 @@ impl State {
             .push(author, audit_text, record, AuditOutcome::Changed);
     }
 
-    /// Advances all counters past the ids that lost log entries may have issued. The lost entries
-    /// may include recoveries, each of which skipped ids too. So this skips ids once, plus once per
-    /// lost recovery. The lost recoveries are counted from `adopted_layout_version`, the highest
-    /// layout version that the node is known to have used: each recovery added
-    /// `LAYOUT_VERSIONS_SKIPPED` to it.
+    /// Advances all counters past the ids that lost log entries may have issued. Those entries may
+    /// include recoveries, which skipped ids too, so the skip is repeated for each lost recovery.
+    ///
+    /// `adopted_layout_version` is the highest layout version that the node is known to have used.
+    /// Each recovery added `LAYOUT_VERSIONS_SKIPPED` to that version, so a division gives the total
+    /// number of recoveries. Those beyond `recovery_count` were lost.
     pub fn skip_lost_ids(&mut self, adopted_layout_version: u64) {
         for _ in 0..=(adopted_layout_version / LAYOUT_VERSIONS_SKIPPED)
             .saturating_sub(self.recovery_count())

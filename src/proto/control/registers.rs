@@ -39,9 +39,9 @@ pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Ref
     }
 }
 
-/// Checks that a bucket's changes can be sent both to a sink (an external receiver) and to a second
-/// site (another cluster). Only the kinds `Lww`, `Siblings` and `Map` pass. A sink can also receive
-/// a `Strong` bucket, so `put_sink` skips this check in that case.
+/// Checks that a bucket's changes can be sent to a sink (an external receiver) or a second site
+/// (another cluster). Only the kinds `Lww`, `Siblings` and `Map` pass. `Strong` is allowed for
+/// sinks but not for sites, so `put_sink` skips this check for a sink's `Strong` bucket.
 pub(super) fn check_changes_sendable(name: &str, kind: Kind) -> Result<(), Refused> {
     let explanation = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),

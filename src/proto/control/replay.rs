@@ -25,8 +25,8 @@ impl LossyReplay {
     }
 
     /// Rewrites a logged command so that applying it to `state` has the effect that it originally
-    /// had. Drops the command's precondition, unless the command creates a resource. Dropping the
-    /// precondition is safe, because the leader logged the command only if the precondition held.
+    /// had. Drops the command's precondition, which is safe because the leader checked it before
+    /// logging the command. Only a command that creates a resource keeps its precondition.
     pub fn adapt(&self, state: &State, mut command: Command) -> Command {
         if let Command::Audited { command, .. } = &mut command {
             **command = self.adapt(state, Command::clone(command));
@@ -75,9 +75,9 @@ impl LossyReplay {
     }
 }
 
-/// Returns a value of `base_version` with which an edit of `document` is accepted. That is the
-/// highest number among the versions scheduled for the future. If there are none, it is the number
-/// of the version now in effect, or 0 if the document has no content.
+/// Returns a value of `base_version` with which an edit of `document` is accepted. The value is the
+/// highest number among the versions scheduled for the future. If none is scheduled, the value is
+/// the number of the version now in effect, or 0 if the document has no content.
 fn base_version_number(document: &Document, now_ms: u64) -> u64 {
     let last_scheduled_number = document
         .staged_versions(now_ms)

@@ -6,11 +6,11 @@
 //! write, and the next attempt may empty it. The exception is an existing bucket that is being
 //! replaced; see [`super::replace`].
 //!
-//! A restore is recorded as a hidden, empty bucket (the marker), because every Ringfort release can
+//! A restore is recorded as a hidden, empty bucket (the marker), because even older releases can
 //! store and replicate a bucket. The marker's `csv_columns` list is repurposed to hold the record,
-//! as in `["2/7", "=TIME", "a", "b"]`. The first column identifies the attempt by node and number.
-//! `=TIME` is the backup's creation time, and is present only once some buckets are open. The other
-//! columns name the closed buckets.
+//! as in `["2/7", "=TIME", "a", "b"]`. `2/7` means attempt number 7, run by node 2. `=TIME` is the
+//! backup's creation time, and is present only once some buckets are open. The other columns name
+//! the closed buckets.
 
 use std::collections::BTreeSet;
 
@@ -200,9 +200,10 @@ impl UnfinishedRestore {
     pub fn open_buckets_command(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
         let mut new_record = self.clone();
         new_record.closed_buckets.retain(stays_closed);
-        // End the restore, by removing its marker, if no bucket stays closed. Also end it if only
-        // the bucket to be replaced stays closed. In that case the staging bucket with the new
-        // content was abandoned, so the original bucket must reopen.
+        // End the restore, by removing its marker, if no bucket stays closed. An in-place restore
+        // closes two buckets: the original, and a staging bucket for the new content. If only the
+        // original stays closed, the staging bucket was abandoned. End the restore then too, so
+        // that the original reopens.
         if new_record
             .closed_buckets
             .iter()
@@ -253,8 +254,8 @@ impl State {
             .is_some_and(|restore| !restore.closed_buckets.is_empty())
     }
 
-    /// Whether a full restore is unfinished and has opened no bucket yet. A restore first opens the
-    /// queues and the buckets that store the deployed app's objects.
+    /// Whether a full restore is unfinished and has opened no bucket yet. The first buckets to open
+    /// are the queues and the buckets that store the deployed app's objects.
     pub fn awaits_first_buckets(&self) -> bool {
         self.unfinished_restore(&marker_bucket_name(None))
             .is_some_and(|restore| {

@@ -78,9 +78,9 @@ pub fn may_revoke_rights(old: &Settings, new: &Settings) -> bool {
 /// Returns the OIDC settings that determine this user's scopes, joined into one string. Returns an
 /// empty string for a non-OIDC user, or below format level 4 (the data formats of release 0.6.0).
 ///
-/// A sign-in link or invite that this user issues becomes invalid when this string changes. The
-/// user's stored scopes would not reveal a revoked grant, because they are refreshed only at
-/// sign-in.
+/// When this string changes, the sign-in links and invites that the user has issued become invalid.
+/// Checking the user's stored scopes would not be enough: they are refreshed only at sign-in, so
+/// they can outlast a revoked grant.
 pub fn oidc_settings_snapshot(state: &State, user: &User) -> String {
     if !user.is_oidc_user() || state.level() < FormatLevel::FOUR {
         return String::new();
@@ -105,9 +105,9 @@ pub fn granted_scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> 
     Scope::ALL.into_iter().filter(is_granted).collect()
 }
 
-/// Returns the user's groups that the deployed app may see: those in `groups` that appear in a
-/// grant. Other groups are omitted to keep the stored result small, because a person may have
-/// hundreds. Returns no groups at all if no grant allows access to the app's web pages.
+/// Selects which of a user's `groups` the deployed app may see. Only groups that appear in a grant
+/// are returned, because the result is stored and a user may have hundreds of groups. Returns no
+/// groups at all if no grant allows access to the app's web pages.
 pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
     let grants_page_access = grants.iter().any(|(_, scope)| scope.is_for_pages());
     grants

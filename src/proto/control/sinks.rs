@@ -346,8 +346,8 @@ impl State {
     }
 
     /// Removes `bucket`, which a restore has closed, from a sink. The sink remains if it has other
-    /// buckets, because those may have undelivered changes. Until the rule
-    /// `KeepsSinksOfOpenBuckets` is active, the whole sink is removed, as in older releases.
+    /// buckets, because those may have undelivered changes. Older releases removed the whole sink,
+    /// so that still happens at format levels without the rule `KeepsSinksOfOpenBuckets`.
     fn detach_closed_bucket(&mut self, sink_name: &str, bucket: &str) -> Result<Applied, Refused> {
         let mut sink = self.sink(sink_name)?.clone();
         sink.feeds.remove(bucket);

@@ -68,7 +68,7 @@ impl State {
                 *self = new_state;
                 Ok(Applied::Created)
             }
-            // Only the site that opens (dials) the connection adjusts its timestamps to the other
+            // Only the site that dials (opens) the connection adjusts its timestamps to the other
             // site's clock. So ignore the offset if this site does not dial.
             SiteCommand::SetClockOffset { .. }
                 if self.site_link().and_then(Link::dial_config).is_none() =>
@@ -168,9 +168,9 @@ impl State {
         Ok(())
     }
 
-    /// Whether a restore of this site could make the deployed app overwrite newer values of
-    /// `bucket` on the other site. A restore sets the app's persistent objects back to an older
-    /// state. An object that generates keys from a counter, for example, then generates keys again
+    /// Whether this site was restored from a backup, and its deployed app could therefore overwrite
+    /// newer values of `bucket` on the other site. A restore resets the app's persistent objects to
+    /// an older state. For example, an object that derives keys from a counter then reuses keys
     /// that the other site already holds.
     pub fn may_overwrite_other_site(&self, terms: &LinkTerms, bucket: &str) -> bool {
         let is_written_by_objects =

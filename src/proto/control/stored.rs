@@ -1,7 +1,7 @@
 //! The on-disk encoding of the control state. It has up to four parts, shown below. The base fields
-//! are the fields of `State` that serde's derived code encodes. `upgrade` is the state of the
-//! rolling upgrade, and `tasks` holds the scheduled tasks. Each section holds state that a later
-//! release added, under a numeric tag.
+//! are those that `State` encodes with serde's derive. `upgrade` tracks the rolling upgrade, and
+//! `tasks` holds the scheduled tasks. State that later releases added is stored in sections, each
+//! identified by a numeric tag.
 //!
 //! ```text
 //! [the base fields] [upgrade] [tasks] [sections: a list of (tag, bytes)]
@@ -122,7 +122,7 @@ pub struct Sections {
     pub sink_authorizations: Shared<BTreeMap<String, Secret>>,
     /// The members' pinned public keys, and the progress of replacing the certificate authority.
     pub trust: Shared<Trust>,
-    /// The part of the app's state that is specific to this cluster.
+    /// Whether the app is suspended, and other app state that is specific to this cluster.
     pub site_app_state: Shared<AppStateV3>,
     /// For some restored buckets: the hybrid logical clock timestamp that new writes to the bucket
     /// must exceed.
@@ -403,8 +403,8 @@ fn decode_tail(mut state: State, mut tail: &[u8]) -> Option<State> {
     state.upgrade = decode_next(&mut tail)?;
     state.tasks = decode_next::<Tasks>(&mut tail)?.into();
     state.sections = Sections::decode(&decode_next::<Vec<_>>(&mut tail)?, &mut state)?;
-    // Below format level 4 the admin operations are never stored, so derive them from the audit
-    // logs.
+    // If no admin operations were stored, derive them from the audit logs. They are never stored
+    // below format level 4.
     if *state.sections.operations == AdminOperations::default() {
         state.derive_operations();
     }

@@ -15,8 +15,8 @@ use ringfort_base::id::NodeId;
 mod tests;
 
 /// The maximum number of certificates in the [`Voucher`] chain that a node presents to a peer. The
-/// chain must reach a member whose key the peer has pinned. If that is the member that admitted the
-/// node, one voucher is enough.
+/// chain must end with a voucher signed by a key that the peer has pinned. One voucher is enough if
+/// the peer has pinned the key of the member that admitted the node.
 pub const VOUCHERS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,11 +39,12 @@ pub struct AuthorityReplacement {
     pub completed_by: BTreeSet<NodeId>,
 }
 
-/// A step in the replacement of the authority. It is stored, so variants are appended, never
-/// reordered.
+/// A step in the replacement of the certificate authority. This type is stored, so variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrustStep {
-    /// Each member receives the new authority, and trusts both.
+    /// Each member receives the new authority's certificate and private key, and trusts both the
+    /// old and the new authority.
     Prepare,
     /// Each member presents certificates signed by the new authority.
     Switch,
@@ -187,10 +188,10 @@ impl State {
         })
     }
 
-    /// Whether `node` must send [`TrustCommand::Pin`]. This can be true even if its key is already
-    /// pinned, because a `Pin` command also sets `is_enforced` once all members are pinned.
-    /// Removing the last unpinned member does not set that flag, so a pinned node must repeat its
-    /// `Pin`.
+    /// Whether `node` must send [`TrustCommand::Pin`]. It must if its key is not pinned yet. It
+    /// must also repeat the command if all members are pinned but `is_enforced` is unset. That
+    /// happens when the last unpinned member is removed, because `Pin` sets the flag but a removal
+    /// does not.
     pub fn must_pin_key(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()

@@ -1,7 +1,7 @@
 //! Warns about access grants that match nothing. A token or a fleet (a group of devices) has a list
-//! of grants, of type `Area`. Each grant names a bucket, a key prefix, a document or a sink (a
-//! destination for change events). A grant may name a missing resource, because the resource could
-//! be created later. But such a name is usually a typo, hence the warning.
+//! of grants (`Area`). Each grant names a bucket, a key prefix, a document or a sink (a destination
+//! for change events). A grant may name a missing resource, because the resource could be created
+//! later. But such a name is usually a typo, hence the warning.
 
 use super::State;
 use crate::access::fleet::{self, FleetDefinition};
@@ -10,7 +10,7 @@ use crate::access::scope::{Need, Scope};
 use crate::documents::routes;
 
 impl State {
-    /// Returns a warning for each of a token's areas that currently grants nothing.
+    /// Returns a warning for each of a token's grants that currently gives access to nothing.
     pub fn token_warnings(&self, rights: &Rights) -> Vec<String> {
         let area_warning = |area: &Area| {
             let has_id_placeholder = area.prefix.contains(fleet::ID);

@@ -143,7 +143,8 @@ pub struct LocalUpdateStatus<'a> {
     pub others_are_healthy: bool,
     /// Machines that have been unreachable for longer than a restart takes.
     pub down_nodes: &'a BTreeSet<NodeId>,
-    /// Whether every other machine is either up or in `down_nodes`.
+    /// Whether every other machine is either up or in `down_nodes`. A machine that is neither is
+    /// assumed to be restarting.
     pub no_peer_is_restarting: bool,
     /// Whether this machine still has the previous release.
     pub has_previous_release: bool,
@@ -177,7 +178,7 @@ impl Update {
             .flat_map(|rollout| [rollout.previous_release.as_str(), rollout.release.as_str()])
     }
 
-    /// Whether `release` has *settled*, which means that it can no longer be rolled back.
+    /// Whether `release` has *settled*: no rollback can return the machines to an older release.
     ///
     /// The state records only the latest rollout, so this returns false for any release other than
     /// that rollout's old and new one. A stale state may report a settled release as unsettled, but
@@ -206,9 +207,9 @@ impl Rollout {
     ) -> RolloutAction {
         let runs_previous_release =
             self.stage != Stage::Finalized && local.running_release == self.previous_release;
-        // The target is the rollout's release, or any newer release, which an operator may have
-        // installed manually. In a rollback, `previous_release` is newer too, but it does not count
-        // as the target until the rollback is finalized.
+        // The rollout's release counts as the target. So does any newer release, because an
+        // operator may have installed it manually. In a rollback, `previous_release` is the newer
+        // release that machines must leave, so it is excluded until the rollback is finalized.
         let runs_target_release =
             !runs_previous_release && !release::is_newer(&self.release, local.running_release);
 

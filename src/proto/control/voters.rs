@@ -149,8 +149,8 @@ impl VoterSelection<'_> {
         target
     }
 
-    /// Replaces at most one voter with the best candidate. Of the voters that cannot keep their
-    /// vote, it picks the one that has been down the longest.
+    /// Replaces one voter that fails `can_keep_vote` with the best candidate, if both exist. If
+    /// several voters fail, replaces the voter that has been down the longest.
     fn replace_worst_voter(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let unfit_voters = voters.iter().filter(|node| !self.can_keep_vote(**node));
         let Some(worst_voter) =

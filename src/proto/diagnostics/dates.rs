@@ -19,7 +19,7 @@ pub fn is_too_early(at_ms: u64) -> bool {
 }
 
 /// The latest timestamp that a correct clock can have written. Returns `None` if `now_ms` itself is
-/// too early to be right. A limit based on it would reject every correct timestamp.
+/// implausibly early, because a limit based on it would reject every correct timestamp.
 pub fn latest_plausible_ms(now_ms: u64) -> Option<u64> {
     (!is_too_early(now_ms)).then(|| now_ms.saturating_add(AHEAD_MS_MAX))
 }

@@ -148,8 +148,8 @@ pub enum DiagnosisQuery {
     CrashesSince(u64),
 }
 
-/// A request about a node's table of last contacts, which records each client device's latest
-/// request. A fleet is a group of devices. Variants are appended, never reordered.
+/// A query of a node's last-contact table, which records each client device's latest request. A
+/// fleet is a group of devices. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DevicesRequest {
     /// Requests the first device ids that match the search.

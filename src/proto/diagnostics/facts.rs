@@ -1,6 +1,6 @@
-//! The structured fields ("facts") of alarms and of the entries in the event timeline. Program
-//! logic uses only these facts, and never parses display texts. Nodes exchange the facts as JSON,
-//! so fields may be added but not removed or renamed.
+//! The structured fields ("facts") of alarms and of the entries in the event timeline. Code that
+//! inspects an alarm or an entry reads its facts, and never parses its display text. Nodes exchange
+//! the facts as JSON, so fields may be added but not removed or renamed.
 
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;

@@ -36,9 +36,9 @@ impl Stamp {
         Self(Self::start_of_ms(wall_ms).0.max(self.0.saturating_add(1)))
     }
 
-    /// Returns the zero timestamp if `self` is far ahead of `wall_ms`, and `self` otherwise. This
-    /// resets the HLC after the wall clock was set far back. An HLC never runs backwards by itself,
-    /// so log lines would carry the wrong date until the wall clock caught up.
+    /// Returns the zero timestamp if `self` is far ahead of `wall_ms`, and `self` otherwise. An HLC
+    /// never runs backwards by itself. Without this reset, setting the wall clock far back would
+    /// give log lines a future date until the wall clock caught up.
     #[must_use]
     pub fn reset_if_ahead_of(self, wall_ms: u64) -> Self {
         if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) {

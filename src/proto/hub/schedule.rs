@@ -11,8 +11,8 @@ const FIRST_RETRY_DELAY_MS: u64 = 60_000;
 pub struct Intervals {
     /// The regular interval between contacts.
     pub regular_ms: u64,
-    /// The delay from the start of the process to the first contact. Without it, a node that
-    /// restarts often would contact the vendor at every start, however long `regular_ms` is.
+    /// The delay from the start of the process to the first contact. A restart resets the schedule,
+    /// so without this delay a node in a restart loop would contact the vendor at every start.
     pub initial_delay_ms: u64,
     /// The shortened interval that applies when the site has a change to report.
     pub after_change_ms: u64,

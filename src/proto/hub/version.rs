@@ -75,8 +75,7 @@ fn pad_numbers(text: &str) -> String {
 mod tests {
     use super::{is_comparable, is_higher};
 
-    /// Reads a list of versions from the hub's JavaScript test, which declares it as `const <name>
-    /// = [...]`.
+    /// Reads the versions in the array constant `name` from the hub's JavaScript test.
     fn hub_test_list(name: &str) -> Vec<&'static str> {
         let test_source = include_str!("../../../docs/examples/hub/app.test.js");
         let (_, rest) = test_source

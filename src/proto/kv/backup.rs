@@ -14,9 +14,9 @@ pub const ENCRYPTED_SUFFIX: &str = ".age";
 /// How far in the future a backup may be dated and still count as the newest. Without this
 /// tolerance, setting the clock back slightly would cause an extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// A longer gap between two backups suggests that the clock is far ahead, unless the schedule
-/// explains it. Values would then wrongly seem expired, and be missing from the new backup. So no
-/// old backup is deleted after such a gap.
+/// No old backup is deleted if the gap before the new backup exceeds both this time and 2.5 backup
+/// intervals. Such a gap suggests that the clock is far ahead. Values would then wrongly seem
+/// expired, and be missing from the new backup.
 const PLAUSIBLE_GAP_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup of this cluster that this node has written.
@@ -72,9 +72,9 @@ impl<Dir> Schedule<Dir> {
             .max()
     }
 
-    /// Returns the start times of the backups that can be deleted now that `new_backup` exists. A
-    /// backup dated after `new_backup` is never deleted. If `new_backup` has no values, only
-    /// backups without values are deleted.
+    /// Returns the start times of the backups that exceed `retention_count` now that `new_backup`
+    /// exists. Backups without values go first, then the oldest. If `new_backup` has no values,
+    /// only backups without values are deleted. A backup dated after `new_backup` is never deleted.
     pub fn backups_to_delete(
         &self,
         mut backups: Vec<SavedBackup>,

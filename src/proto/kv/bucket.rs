@@ -55,8 +55,8 @@ impl Kind {
 /// A flag in a bucket id: the bucket is partitioned by key prefix. The flag lets the store compute
 /// a key's partition without the bucket's definition.
 const PREFIX_BIT: u32 = 1 << 30;
-/// A flag in a bucket id: the bucket holds a change log. The last byte of each key is the key's
-/// partition number.
+/// A flag in a bucket id: the bucket holds a log of another bucket's changes. The last byte of each
+/// key is the key's partition number.
 pub const CHANGE_LOG_BIT: u32 = 1 << 31;
 /// A flag in a bucket id: the bucket is internal, and each of its keys is stored in the same
 /// partition as a related key of another bucket. The last byte of each key holds that partition's
@@ -211,7 +211,7 @@ impl Definition {
     }
 
     /// Whether a read may miss an acknowledged write, because the quorums need not overlap
-    /// (`r + w <= n`). The web console and each write's response report this.
+    /// (`r + w <= n`). The web console and each write's response report weak quorums.
     pub fn has_weak_quorums(&self) -> bool {
         u16::from(self.r) + u16::from(self.w) <= u16::from(self.n)
     }

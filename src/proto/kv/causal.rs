@@ -25,9 +25,9 @@ impl Actor {
     ///
     /// Write counters are per partition. A recreated bucket has a new id, which can move a key to a
     /// partition with a lower counter. Without a separate actor, a new write to the key could then
-    /// reuse an old dot, and so repeat an ETag. The write could even be lost if another cluster
-    /// sent its copy of the key from the old bucket. That copy's context already contains the dot,
-    /// so a merge would discard the new write as already replaced.
+    /// reuse an old dot, and so repeat an ETag. The write could even be lost. Another cluster may
+    /// still hold the key from the old bucket, with the old dot in its context. A merge with that
+    /// copy would discard the new write as already replaced.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {
@@ -112,8 +112,9 @@ impl VersionVector {
 /// dots.
 ///
 /// Single dots are needed for a client that wrote without reading. Such a client has seen its own
-/// write, but not the earlier writes of the same actor. A version vector cannot cover one without
-/// the others, so the client's next write would replace values that it never read.
+/// write, but not the earlier writes of the same actor. A version vector that covers the client's
+/// write also covers those earlier writes. The client's next write would then replace values that
+/// it never read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Context {
     /// One *run* for each actor: the actor's consecutive writes from 1 up to a counter.
@@ -136,8 +137,8 @@ impl Context {
         self.runs.0.len() + self.single_dots.len()
     }
 
-    /// Adds `dot` and all earlier dots of its actor. The holder of this context must have seen all
-    /// of those writes. An actor has always seen its own writes, so it may pass its own dot.
+    /// Adds `dot` and all earlier dots of its actor. Call this only if all of those writes have
+    /// been seen. That is always true when an actor adds the dot of its own new write.
     pub fn add_run(&mut self, dot: Dot) {
         self.runs.add(dot);
         self.single_dots

@@ -63,8 +63,8 @@ pub fn to_single_line(json: &RawValue) -> Option<Box<RawValue>> {
 /// A fast path for typical sensor readings. Returns true if `json` is too short to exceed any
 /// limit, and has no escapes, exponents or reserved keys.
 fn is_trivially_portable(json: &[u8]) -> bool {
-    // This uses `fold` and not `any`, because the compiler vectorises only a loop without an early
-    // exit.
+    // The scan below uses `fold` and not `any`, because the compiler vectorises only a loop without
+    // an early exit.
     let detect_special_byte = |has_special_byte, (previous_byte, byte): (&u8, &u8)| {
         has_special_byte
             | matches!(byte, b'\\' | b'$')

@@ -1,12 +1,12 @@
 //! Forwards a write to an owner (a replica) of its key, because only an owner may create a new
-//! version of the key. The owner never passes the write on to a further node. This limits the
-//! number of nodes that can apply the write.
+//! version of the key. The owner never forwards the write again, so only the owners that this node
+//! contacts can apply it.
 //!
 //! An owner confirms receipt immediately, and then has half of the time until the write's deadline
 //! to send the result. If the confirmation or the result times out, the write is sent to the next
 //! owner. Both owners may then apply the write. Both use the same operation id, so a later merge
-//! detects the duplicate. But a counter increment in a `map` bucket would count twice. Such writes
-//! use [`WriteForwarder::at_most_once`].
+//! detects the duplicate. The exception is a counter increment in a `map` bucket, which would count
+//! twice. So writes to a `map` bucket use [`WriteForwarder::at_most_once`].
 //!
 //! An owner that timed out is *overdue*: it may only be slow, and its result is still accepted.
 //! When no other owner is left to try, the forwarding node waits a while longer for that result.

@@ -2,9 +2,9 @@
 //! index rows from its own copies of the keys. The rows are not replicated
 //! (`docs/internals/adr/0033-indexes.md`).
 //!
-//! Each index row is a single byte string, which the code calls a *position* because it also serves
-//! as a scan cursor. It consists of the *term* (the truncated and escaped field value), a separator
-//! and the key:
+//! Each index row is a single byte string. It also serves as a scan cursor, so it is called a
+//! *position*. A position consists of the *term* (the truncated and escaped field value), a
+//! separator and the key:
 //!
 //! ```text
 //! position = [the value, cut to 256 bytes, with each byte 0 escaped as 0 255] 0 0 [key]
@@ -90,8 +90,9 @@ impl Type {
     }
 }
 
-/// Encodes a number as sortable bytes: the nearest `f64`, followed by the rounding error. The error
-/// is recorded only for integers, to distinguish large ones that round to the same `f64`.
+/// Encodes a number as sortable bytes: the nearest `f64`, followed by the rounding error. The
+/// rounding error distinguishes large integers that round to the same `f64`. For a non-integer, it
+/// is stored as 0.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the float of a whole number is whole, and fits as that does"
@@ -374,8 +375,8 @@ pub struct SearchRequest {
 pub struct Candidates {
     pub positions: Vec<Blob>,
     /// The last position that the scan covered, or `None` if the scan reached the end. `positions`
-    /// is complete up to and including this position. Never reveal this position to the client: it
-    /// may contain a key that the client is not allowed to see.
+    /// holds every match up to and including this position. Never reveal this position to the
+    /// client: it may contain a key that the client is not allowed to see.
     pub scanned_through: Option<Blob>,
 }
 

@@ -1,15 +1,16 @@
 //! A key of a `map` bucket holds a *record*: a JSON object in which concurrent writes merge field
-//! by field (a CRDT). A [`Patch`] changes individual fields. The record's merge metadata consists
-//! of *items*, which the module `record` defines. Each item carries a *dot*, the unique id of its
-//! write. The record is stored as an ordinary object with two siblings (value slots):
+//! by field (a CRDT). A [`Patch`] changes individual fields. Each field is built from *items*, such
+//! as an assigned value or an added set element: see the module `record`. Each item carries a
+//! *dot*, the unique id of its write. The record is stored as an ordinary object with two siblings
+//! (value slots):
 //!
 //! ```text
 //! siblings = [the record as JSON, or a tombstone] [its items, as a value that expired at time 0]
 //! ```
 //! The second sibling counts as expired, so reads, lists, exports, watches and indexes see only the
-//! first. A deleted record thus has no live sibling, and is purged like any other deleted key. The
-//! first sibling is computed from the second, so replicas that have seen the same writes hold the
-//! same bytes.
+//! first. In a deleted record, neither sibling is live, so the key is purged like any other deleted
+//! key. The first sibling is computed from the second, so replicas that have seen the same writes
+//! hold the same bytes.
 //!
 //! Strongly consistent ("strong") fields are not part of the record. They are stored as one JSON
 //! object in a separate, strongly consistent bucket, under the same key: see [`patch_plain_json`].
@@ -416,9 +417,10 @@ pub fn integer_write_kinds(object: &Object) -> (bool, bool) {
     flags
 }
 
-/// The time until which a deleted record must be retained because it has *resets*. A reset is an
-/// item that marks a counter's removal. Without it, a merge with a concurrent increment would bring
-/// back the counter's old value. `None` if the object is not a deleted record or has no resets.
+/// The time until which a deleted record must be retained for the sake of its *resets*. A reset is
+/// an item that marks a counter's removal. Without the reset, a merge with a concurrent increment
+/// would bring back the counter's old value. `None` if the object is not a deleted record or has no
+/// resets.
 pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
     latest_write(object)?;
     if object.siblings.first()?.content != Content::Tombstone {
@@ -435,11 +437,13 @@ pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
     latest_reset_stamp.map(|stamp| (stamp.0 >> 16) + edit::RESET_RETENTION_MS)
 }
 
-/// Returns the record's visible sibling, with its dot adjusted so that a sink (an exporter of
-/// changes) can order the record's versions. Versions compare by timestamp and then by dot. A merge
-/// can change the record without raising its timestamp, so the dot must break such ties. The
-/// visible dot is only a hash, so its node id is replaced with the sum of the context's write
-/// counters. The version that has seen more writes then sorts higher.
+/// Returns the sibling that readers see, with a dot by which a sink (an exporter of changes) can
+/// order the record's versions.
+///
+/// A sink compares versions by timestamp and then by dot. A merge can change the record without
+/// raising its timestamp, so the dot must break the tie. The stored dot cannot, because it is a
+/// hash. So this function sets the dot's node id, which is compared first, to the sum of the
+/// context's write counters. The version that has seen more writes then sorts higher.
 pub fn sink_version(object: &Object) -> Option<Sibling> {
     let visible = object.siblings.first()?;
     let actor = Actor {
@@ -559,9 +563,9 @@ fn top_level_fields(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
         .unwrap_or_default()
 }
 
-/// Combines a record and its strong fields, named by `strong_names`, into one value. Fields with
-/// these names are taken only from `strong_object`. They are ignored in `record`, where replication
-/// from another cluster can put them.
+/// Combines a record and its strong fields, named by `strong_names`, into one value. Replication
+/// from another cluster can put fields with these names into `record` too. Those fields are
+/// ignored: only `strong_object` counts.
 pub fn with_strong_fields(
     record: Option<&Object>,
     strong_object: Option<&Object>,

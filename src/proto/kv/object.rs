@@ -212,8 +212,9 @@ impl Object {
     }
 
     /// The highest timestamp in the object. If the object is purged (removed from disk), later
-    /// versions of the key must get a higher timestamp than this. Deduplication records count too,
-    /// because only they hold the timestamp of a strongly consistent key's deletion.
+    /// versions of the key must get a higher timestamp than this. Deduplication records are
+    /// included, because the deletion of a strongly consistent key leaves its timestamp only in
+    /// such a record.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.siblings
             .iter()
@@ -317,9 +318,9 @@ pub enum Condition {
     Absent,
     /// `If-Match`: one of these ETags matches. `*` matches any value.
     MatchesEtag(Vec<String>),
-    /// Every stored version must be older than the given timestamp. That timestamp also becomes the
-    /// new version's, unless the key is strongly consistent. Requires version (level) 4 of the
-    /// cluster's data format.
+    /// Every stored version must be older than the given timestamp. The new version gets that
+    /// timestamp, unless the key is strongly consistent. Requires the cluster's data format level
+    /// to be at least 4.
     OlderThan(Stamp),
 }
 
@@ -371,9 +372,9 @@ pub struct NewVersion {
     pub counter: u64,
     /// The cluster time, from which the write's timestamp is derived.
     pub cluster_time_ms: u64,
-    /// The timestamp of an `lww` write, if it was already chosen after a [quorum
-    /// read](crate::kv::quorum::write::PreWriteRead). If a version with a higher timestamp has
-    /// arrived since that read, that version wins.
+    /// A timestamp that was chosen in advance for an `lww` write, based on a
+    /// [quorum read](crate::kv::quorum::write::PreWriteRead). The write loses to any version with a
+    /// higher timestamp that has arrived since that read.
     pub fixed_stamp: Option<Stamp>,
     /// This node's wall clock, which decides whether a value has expired.
     pub now_ms: u64,
@@ -395,7 +396,8 @@ pub struct DedupClock {
     pub now_ms: u64,
     /// Whether the node has just started. Stored expiry times are then unreliable, because they may
     /// refer to the previous process's monotonic clock. So a record that appears expired still
-    /// deduplicates retries. It does not count towards the limit on idempotency keys per object.
+    /// deduplicates retries. But such a record never causes a write to be refused for too many
+    /// idempotency keys.
     pub has_just_started: bool,
 }
 

@@ -23,9 +23,9 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Whether `responders` includes at least `needed_count` owners. `allowed_shortfall` lowers
-    /// `needed_count`. The shortfall is 0, except when a mutation test injects a bug for the
-    /// simulator to catch.
+    /// Whether `responders` includes at least `needed_count - allowed_shortfall` owners.
+    /// `allowed_shortfall` is 0, except when a mutation test injects a bug for the simulator to
+    /// catch.
     pub fn is_met(&self, responders: &[NodeId], allowed_shortfall: usize) -> bool {
         self.owners
             .iter()

@@ -2,10 +2,11 @@
 //! key with its stored object. This module also chooses the owners to query for each partition.
 //! `kv::list` sends the requests.
 //!
-//! For each partition, a listing queries a read quorum of the owners that have finished copying the
-//! partition. Each owner sends its rows in key order. The rows include tombstones, so an owner that
-//! missed a deletion cannot bring the key back. A key is emitted once every queried owner has
-//! reached or passed it. The emitted row is the merge of those owners' copies.
+//! For each partition, a listing queries a read quorum of owners. A new owner qualifies only after
+//! it has finished copying the partition. Each owner sends its rows in key order. The rows include
+//! tombstones, so an owner that missed a deletion cannot bring the key back. A key is emitted once
+//! every queried owner has reached or passed it. The emitted row is the merge of those owners'
+//! copies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -272,9 +273,9 @@ impl KeyedObject {
                 }
             }
             Kind::Siblings => {
-                // Empty each deduplication record's `client_context`, to save space. Keep it
-                // `Some`, because that marks a record with an idempotency key. A merge limits the
-                // number of records with and without such a key separately.
+                // Empty each deduplication record's `client_context`, to save space. Do not set it
+                // to `None`: `Some` marks a record with an idempotency key, and a merge applies a
+                // separate limit to those records.
                 for client_context in object
                     .dedup_records
                     .iter_mut()

@@ -34,8 +34,8 @@ pub fn remove_from_events(rows: &mut Vec<String>) {
             .is_some()
     };
 
-    // The events come from a ring buffer, which may have overwritten the start of the oldest event.
-    // So leading rows without a timestamp may be part of a quote.
+    // Start as if inside a quote, to drop the rows before the first timestamp. They may be the rest
+    // of a quote whose first row the log's ring buffer has overwritten.
     let mut in_quote = rows.iter().any(has_timestamp);
     rows.retain_mut(|row| {
         if in_quote && !has_timestamp(row) {

@@ -22,7 +22,8 @@ pub enum RaiseStep {
     Propose(Command),
 }
 
-/// Whether a member has been continuously up or down for a while, as seen from this node.
+/// A member's status as seen from this node. `Up` and `Down` mean that the status has been stable
+/// for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
     /// The member has just come up or gone down, or this node has just started.

@@ -298,12 +298,12 @@ fn fleet_write_quota_and_stop_presence_commands_match_the_golden_file() {
         .sections
         .fleet_write_limits
         .insert("m".to_owned(), 300);
-    let set_volume = Command::Fleet(FleetCommand::SetVolume {
+    let set_write_quota = Command::Fleet(FleetCommand::SetVolume {
         name: "m".to_owned(),
         bytes_per_hour: 300,
     });
     let commands = [
-        set_volume,
+        set_write_quota,
         Command::StopPresence {
             bucket: "b".to_owned(),
         },

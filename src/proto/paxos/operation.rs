@@ -73,12 +73,12 @@ pub enum OperationOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub operation: Operation,
-    /// The Paxos proposals that may have applied the operation, each with the outcome that the
-    /// operation had in that proposal. The list starts with the first proposal in which the
-    /// operation changed the state, and includes every later retry.
+    /// One entry for each Paxos proposal that may have applied the operation, with the operation's
+    /// outcome in that proposal. The list is empty until the operation changes the state in some
+    /// proposal. From then on, every retry adds an entry.
     ///
-    /// Each `Ballot` here is the first version that the proposal writes. Its dot equals that of the
-    /// proposal's Paxos ballot, but its timestamp may be higher.
+    /// The `Ballot` is not the proposal's Paxos ballot, but the first version that the proposal
+    /// writes. The two have the same dot, but the version's timestamp may be higher.
     pub(super) attempts: Vec<(Ballot, OperationOutcome)>,
 }
 
@@ -168,9 +168,9 @@ fn is_proposal_record(record: &DedupRecord) -> bool {
 
 impl CellState {
     /// Determines whether an earlier attempt of `request` took effect. The state records each
-    /// proposer's last proposal that took effect. If an attempt is that proposal, it took effect.
-    /// If it is newer, it did not. If it is older, or the record may have been pruned, the outcome
-    /// is unknown.
+    /// proposer's last proposal that took effect. An attempt that matches this record took effect,
+    /// and a newer attempt did not. The outcome is unknown if the attempt is older than the record,
+    /// or if the record may have been pruned.
     ///
     /// One record per proposer is enough, because a proposer has only one proposal per key in
     /// flight.
@@ -335,9 +335,9 @@ impl CellState {
         if let QueueStep::PutByJob(_, parent_job, _) = step
             && row.jobs.iter().all(|job| job.id != *parent_job)
         {
-            // A job (the parent) enqueues the new job, but is no longer among this row's live jobs.
-            // Drop the parent's idempotency record if the new job has the same key. Otherwise the
-            // new job would count as a duplicate of the parent and never run.
+            // The job that enqueues the new job (its parent) is not among this row's live jobs. If
+            // both jobs have the same idempotency key, drop the parent's record of that key.
+            // Otherwise the new job would count as a duplicate of the parent and never run.
             self.dedup_records.retain(|record| {
                 is_proposal_record(record)
                     || Some(record.op_id) != idempotency_key

@@ -16,8 +16,8 @@ use crate::mutant::Mutant;
 /// rises when the key's owners change. The purge floor rises when tombstones are purged.
 ///
 /// A node holds a promise only in memory, and discards it when it starts any proposal for the key.
-/// Even if that proposal times out, it may have been chosen, which would make the state under
-/// `ballot` outdated.
+/// The new proposal may be chosen even if it times out, and the state under `ballot` would then be
+/// outdated.
 #[derive(Debug, Clone)]
 pub struct Promise {
     pub ballot: Ballot,
@@ -43,11 +43,10 @@ impl Promise {
     /// If the promise is still valid, returns the cell (the key's Paxos state) on which the next
     /// proposal may build. `local_copy` is this node's replica of the key.
     ///
-    /// The promise is valid only while the epoch and the purge floor are unchanged. Another node
-    /// may have made a proposal since, and the owners must then reject this node's. Normally they
-    /// do so because they store the other node's higher ballot. A purge removes that ballot, so
-    /// they must reject the outdated floor instead. The owners of a later epoch may not know the
-    /// raised floor, so they must reject the outdated epoch.
+    /// If another node has proposed since, a proposal that uses this promise must fail. It normally
+    /// does, because the owners store the higher ballot. But a purge can erase that ballot,
+    /// leaving only a raised purge floor, and a change of owners can lose that floor. So the
+    /// promise is valid only while both the floor and the epoch are unchanged.
     pub fn into_base_cell(
         self,
         local_copy: Option<&Object>,

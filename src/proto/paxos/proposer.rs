@@ -3,8 +3,8 @@
 //! its caller, the driver, performs the [`ProposerEffect`]s.
 //!
 //! Any node may propose, so a dead node delays no other. However, concurrent proposers preempt each
-//! other. On contention, a proposer therefore forwards its requests to the key's first live owner
-//! (replica), which retries them.
+//! other. So a preempted proposer forwards its requests to the key's first live owner (replica).
+//! That owner retries them in its own proposals.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,8 +38,8 @@ pub struct ProposalParams {
     /// The first of [`BATCH_REQUESTS_MAX`] dots that the node has never used.
     pub first_dot: Dot,
     pub wall_ms: u64,
-    /// The highest timestamp of any ballot that this node has promised, or any tombstone that it
-    /// has purged. The new ballot must be higher to avoid a rejection.
+    /// The highest timestamp among the ballots that this node has promised and the tombstones that
+    /// it has purged. The new ballot must be higher to avoid a rejection.
     pub stamp_lower_bound: Option<Stamp>,
     pub retention: DedupRetention,
     pub context: ProposalContext,
@@ -373,8 +373,9 @@ impl<T> Proposer<T> {
         let batch = select_batch(&mut self.queue, ballot);
 
         // The clocks in `params` were read before the prepare round, so add that round's duration.
-        // Another proposer may have stored an idempotency key during the round. By the old reading,
-        // that key would have more than its maximum lifetime left, and would be pruned as invalid.
+        // Another proposer may have stored an idempotency key during the round. Measured from the
+        // earlier time, that key's expiry would be further away than its lifetime allows, so the
+        // key would be pruned as invalid.
         let (mut context, mut retention) = (params.context, params.retention);
         context.time.now_ms += now_ms.saturating_sub(*started_at_ms);
         retention.clock.now_ms += now_ms.saturating_sub(*started_at_ms);
@@ -567,10 +568,12 @@ fn select_batch<T>(
     });
     let mut batch: Vec<_> = (0..BATCH_REQUESTS_MAX).zip(eligible_requests).collect();
 
-    // No request has a response yet, so every order is linearizable. `UndoTake` cancels a worker's
-    // lease on a queued job. It comes first, so that no other operation treats that lease as
-    // expired. Reads come last, so that they return the newest value. The rest is shuffled, because
-    // in arrival order the client with the lowest latency would win every compare-and-set.
+    // No request has a response yet, so every order is linearizable. Use this order:
+    // - `UndoTake`, which cancels a worker's lease on a queued job. It comes first, so that no
+    //   other operation treats that lease as expired.
+    // - Other writes, shuffled. In arrival order, the client with the lowest latency would win
+    //   every compare-and-set.
+    // - Reads, so that they return the newest value.
     batch.sort_by_cached_key(|(arrival_index, queued)| {
         let operation = &queued.request.operation;
         (

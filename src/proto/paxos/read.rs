@@ -52,9 +52,10 @@ impl FastRead {
     }
 
     /// Requires a response from each of these owners. The result is uncertain if one of them does
-    /// not respond, or has a higher ballot than the majority. Such an owner may hold the only copy
-    /// of a proposal that skipped the prepare round. Anti-entropy repair could spread that copy to
-    /// a majority after the read.
+    /// not respond, or has a higher ballot than the majority. Such an owner may be the only one
+    /// that has accepted a newer proposal: if that proposal skipped the prepare round, it left no
+    /// promise on the other owners. Anti-entropy repair could still spread it to a majority after
+    /// the read.
     #[must_use]
     pub fn with_required_owners(self, required_owners: Owners) -> Self {
         Self {

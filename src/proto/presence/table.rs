@@ -128,9 +128,9 @@ impl RenewalTable {
     /// Handles a change notification for `id`. `local_row` is this node's stored row. If there is
     /// no row, the id is marked as unverified.
     ///
-    /// A row without a table entry dates from before a restart, or comes from a delayed write. An
-    /// entry is created for it, so that the row expires unless its device renews the id within one
-    /// TTL.
+    /// A stored row may have no table entry, if it dates from before a restart or comes from a
+    /// delayed write. This function then adds an entry, so that the row expires unless its device
+    /// renews the id within one TTL.
     pub fn observe_local_row(&mut self, id: &str, local_row: Option<&PresenceClaim>, now_ms: u64) {
         match local_row {
             None => self.mark_unverified(id),

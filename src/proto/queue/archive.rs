@@ -52,9 +52,8 @@ impl Job {
     }
 
     /// A hash of the whole job. After the job is copied to the archive, it is evicted from its
-    /// group only if this hash still matches. The job may have been retried and died again in
-    /// between. Its hash then differs, so the eviction spares the newer state, which is not
-    /// archived yet.
+    /// group only if this hash still matches. If the job was retried and died again in between, its
+    /// hash differs. It then stays in the group, because its newer state is not archived yet.
     pub fn fingerprint(&self) -> Tag {
         Tag(xxhash_rust::xxh3::xxh3_64(self.to_json().as_bytes()))
     }

@@ -1,6 +1,6 @@
-//! The options of a job, with their defaults and limits. Their JSON is a stored format, because an
-//! *app object* saves the options in its state when it enqueues a job. An app object is a stateful
-//! object of the user's deployed app.
+//! The options of a job, with their defaults and limits. Their JSON is a stored format: when an
+//! *app object* (a stateful object of the user's deployed app) enqueues a job, it saves the options
+//! in its own state.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,7 @@
-//! The requests that nodes send each other about a job queue. None of them changes a job. A row
-//! stores one group of jobs, and is ready if its first job may run. Variants are appended, never
-//! reordered.
+//! The requests that nodes send each other about a job queue. None of them changes a job. Their
+//! variants are appended, never reordered.
+//!
+//! A *row* stores one group of jobs, and is *ready* if its first job may run.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,8 +25,8 @@ pub enum QueueRequest {
         partitions: Partitions,
         is_interactive: bool,
     },
-    /// Charges the bytes that a job has written to the write quota of the client device that
-    /// enqueued the job.
+    /// Counts the `bytes` that a job has written against the write quota of `device`, the client
+    /// device that enqueued the job.
     Charge { device: Tag, bytes: u64 },
 }
 

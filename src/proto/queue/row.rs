@@ -37,8 +37,8 @@ pub struct QueueRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "died")]
     pub last_death_ms: Option<u64>,
-    /// The row's time, as of which its jobs are evaluated: the time of the last write or
-    /// [`Self::advance`].
+    /// The current time for all checks of this row's leases, delays and TTLs. It is set by each
+    /// write and by [`Self::advance`].
     #[serde(rename = "at")]
     pub time_ms: u64,
     pub jobs: Vec<Job>,
@@ -311,8 +311,8 @@ impl RowHeader {
     }
 
     /// The time until a take could succeed, or `None` if the row has no live job. An earlier take
-    /// would waste a Paxos round. Returns 0 if a clock jump has left the row's time in the future,
-    /// because a take then corrects the row's times.
+    /// would waste a Paxos round. Returns 0 if a clock jump has left the row's time in the future.
+    /// This invites a take, which corrects the row's times.
     pub fn ready_in_ms(self, now_ms: u64) -> Option<u64> {
         let remaining_ms = self.ready_at_ms?.saturating_sub(now_ms.max(self.time_ms));
         Some(if is_in_the_future(self.time_ms, now_ms) {
@@ -410,8 +410,8 @@ impl QueueRow {
     /// running.
     ///
     /// Call this after a restore from a backup, because the job's worker will never report a
-    /// result. The job should rerun at once, because it may repeat its calls to the deployed app's
-    /// objects. The objects deduplicate those calls only until the calls' idempotency keys expire.
+    /// result. The rerun must not wait for the lease to end: it may repeat calls to the deployed
+    /// app's stateful objects, which detect a repeat only until its idempotency key expires.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
             return false;

@@ -65,9 +65,9 @@ pub enum QueueStep {
     /// A put by a parent job that runs in the deployed app. The `Tag` is the parent's id. If the
     /// parent is dead, a put with the parent's idempotency key does not count as a duplicate.
     PutByJob(NewJob, Tag, Reserve),
-    /// A take that does not use an attempt up front. It is for workers that keep running when a job
-    /// crashes, and so can always report the failure. [`Report::FailAndCountAttempt`] then uses the
-    /// attempt.
+    /// A take that does not count as an attempt until the worker sends
+    /// [`Report::FailAndCountAttempt`]. It is for workers that survive a job's crash, and so can
+    /// always report the failure.
     UnchargedTake {
         lease_ms: u64,
     },
@@ -124,9 +124,9 @@ pub enum Reserve {
     /// For a put by a job that has already enqueued other jobs in the target group. If this put
     /// failed, the job would run again and repeat its earlier puts.
     Single,
-    /// For a put by a job whose own group is at least as full as the target group. Jobs of two full
-    /// groups could otherwise deadlock, each waiting for room in the other's group. With this
-    /// reserve, the job of the fuller group can always make progress.
+    /// For a put by a job whose own group is at least as full as the target group. Without this
+    /// reserve, jobs of two full groups could deadlock, each waiting for room in the other's group.
+    /// With it, the job of the fuller group can always make progress.
     Double,
 }
 
@@ -516,8 +516,8 @@ impl QueueRow {
         Reply::Put(id)
     }
 
-    /// Leases the first job. An ordinary take uses an attempt up front, so that a job which crashes
-    /// its workers runs out of attempts.
+    /// Leases the first job. `attempt_cost` is 1 for an ordinary take and 0 for an uncharged one.
+    /// Counting the attempt up front makes a job that crashes its workers run out of attempts.
     fn take(&mut self, lease_ms: u64, take_id: Tag, attempt_cost: u32) -> Reply {
         let start_ms = self.cluster_time().latest_ms();
         let eligible_job_count = if Mutant::SkipTheFirstJob.is_on() {

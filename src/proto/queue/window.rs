@@ -26,8 +26,8 @@ pub const LOOKAHEAD_MS: u64 = 10 * SKEW_MS;
 /// How long an offered row is reserved. If the row has not changed by then, no worker has taken its
 /// job, so it is offered again.
 const RESERVATION_MS: u64 = 1_000;
-/// A job without a group may be served before older jobs if this node is its row's primary, which
-/// saves a network hop. The older jobs must have become ready at most this much earlier.
+/// To save a network hop, a job without a group may overtake older jobs if this node is its row's
+/// primary. It overtakes only jobs that became ready at most this much earlier.
 const OVERTAKE_MS: u64 = 100;
 /// How many of the oldest ready rows are searched for a job that may overtake.
 const OVERTAKE_ROWS_MAX: usize = 64;
@@ -113,8 +113,8 @@ impl Window {
             return;
         }
 
-        // Keep the reservation if the row's value is unchanged. The Paxos prepare phase of a
-        // dequeue causes such an update: it rewrites the stored row with the same value.
+        // Keep the reservation if the row's value is unchanged. This case occurs when a worker
+        // takes a job: the Paxos prepare round rewrites the stored row with the same value.
         let reserved_until_ms = old_entry
             .filter(|old_entry| old_entry.version_hash == version_hash)
             .map_or(0, |old_entry| old_entry.reserved_until_ms);

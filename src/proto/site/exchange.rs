@@ -41,8 +41,8 @@ pub const MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 4 * BATCH_BYTES_T
 pub const BATCH_KEYS_MAX: usize = 500;
 /// The most keys in [`BucketDiff::sample_keys`].
 const SAMPLE_KEYS_MAX: usize = 10;
-/// The version (level) of the data format that every site accepts. Objects of `map` buckets are
-/// sent at this level without the [deduplication records](map::AddNotePolicy) of their counter
+/// The version (level) of the data format that every site accepts. At this level, objects of `map`
+/// buckets are sent without the [deduplication records](map::AddNotePolicy) of their counter
 /// increments, because those records need level 4.
 pub const BASE_FORMAT_LEVEL: FormatLevel = crate::level::LEVEL_ONE;
 /// The stored offset between the sites' clocks is corrected only if it is wrong by more than this.
@@ -84,8 +84,9 @@ impl<T: Serialize + DeserializeOwned> Frame<T> {
     }
 }
 
-/// The receiver's purge floor for each partition. A floor is a number that rises when tombstones
-/// are purged. It lets the receiver refuse objects that were read before the purge.
+/// The receiving site's purge floor for each partition: a counter that rises when tombstones are
+/// purged. The sender obtains the floors before it reads objects, and sends them back with those
+/// objects. The receiver refuses an object if its partition's floor has risen since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SitePurgeFloors {
     /// The version of the receiver's assignment of partitions to nodes. A floor becomes invalid
@@ -180,9 +181,9 @@ pub fn is_valid_object(object: &Object, kind: Kind) -> bool {
 ///
 /// In a `map` bucket, a tombstone stores the value that each counter had when it was deleted. If
 /// the other site concurrently increments a counter, the merge subtracts that stored value, so only
-/// the new increment survives. Purging the tombstone early would lose the stored values: a later
-/// write of the key would lack them, and would replace the tombstone on the other site too. The
-/// whole deleted count would then come back.
+/// the new increment survives. If the tombstone were purged early, a later write of the key would
+/// lack the stored values. That write would also replace the other site's tombstone. With nothing
+/// left to subtract, the whole deleted count would come back.
 pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
     match map::resets_expire_at_ms(object) {
         Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),

@@ -98,9 +98,9 @@ pub struct Definition {
     pub separator: Option<u8>,
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
-    /// Serialized separately, because this struct's stored format cannot gain a field. Older
-    /// releases cannot decode these options, so setting them requires version (level) 4 of the
-    /// cluster's data format.
+    /// These options are stored outside this struct, whose stored format cannot gain a field. Older
+    /// releases cannot decode them, so setting them requires version (level) 4 of the cluster's
+    /// data format.
     #[serde(skip)]
     pub table_options: TableOptions,
     /// In mirror mode, an import needs an operator's approval to remove more than this percentage

@@ -57,9 +57,9 @@ pub struct SourceImportState {
     /// remove too many keys.
     pub blocked_file: Option<FileHash>,
     pub approved_file: Option<FileHash>,
-    /// The bucket's key count before the first blocked import. It is the base for the percentage of
-    /// keys that a file would remove. A blocked import may still add rows, so the current count
-    /// would understate that percentage.
+    /// The bucket's key count before the first blocked import. The percentage of keys that a file
+    /// would remove is computed from this count. The current count would give too low a percentage,
+    /// because a blocked import may still add rows.
     pub key_count_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
@@ -142,7 +142,8 @@ pub enum SourceCommand {
         name: String,
         report: Box<AttemptReport>,
     },
-    /// Like `Put`, for a definition with table options. See [`Self::put`].
+    /// Like `Put`, for a definition with header or footer options (`TableOptions`). See
+    /// [`Self::put`].
     PutWithTableOptions {
         name: String,
         put: Box<PutSource>,
@@ -306,10 +307,9 @@ impl Source {
             })
     }
 
-    /// Returns the failure that needs an operator's attention, if any. Consecutive misses are
-    /// reported only once there are at least `ALARM_MISSES_MIN`, and more than the cluster has
-    /// members. This gives every member a try, because only one of them may be able to reach the
-    /// file.
+    /// Returns the failure that needs an operator's attention, if any. Misses are reported only if
+    /// `consecutive_misses` has reached `ALARM_MISSES_MIN` and exceeds `member_count`. This gives
+    /// every cluster member a try, because the file may be reachable from only one of them.
     pub fn failure_to_report(&self, task: &Task, member_count: usize) -> Option<ImportFailure> {
         let last_history_row = task
             .ledger_rows

@@ -6,9 +6,9 @@ use super::definition::Definition;
 use super::ledger::{LedgerOutcome, RunResult};
 use super::state::Task;
 
-/// A run counts as failing if no attempt has reached its program this long after the scheduled
-/// time. Such a run will not recover by itself. The task's history would show the failure only much
-/// later, once the run is too late to start.
+/// A run counts as failing if, this long after its scheduled time, no attempt has been able to
+/// contact the program. Such a run will not recover by itself. Without this rule, the failure would
+/// show only much later, when the run is too late to start and enters the task's history.
 const PROGRAM_UNREACHED_MS: u64 = 60_000;
 /// A continuous task is restarted at once after a failure. It counts as failing after this many
 /// failures within [`RESTART_WINDOW_MS`].
@@ -19,9 +19,9 @@ const RESTART_WINDOW_MS: u64 = 10 * 60_000;
 /// for a service manager to restart the program.
 const RESTART_GRACE_MS: u64 = 30_000;
 
-/// Describes how a task's process exited. Takes only the exit status or signal number from `note`,
-/// the text of the run's result. Returns `None` if the note has neither. Such notes come from
-/// `ringfort alone`, which runs a shell command as a task.
+/// Describes how a task's process exited. `note` is the text of the run's result. For a shell
+/// command run by `ringfort alone`, it begins with the exit status or signal number. Only that
+/// number is used. Returns `None` for any other note.
 fn describe_exit(note: &str) -> Option<String> {
     let number_after = |prefix| {
         note.strip_prefix(prefix)?
@@ -96,7 +96,8 @@ pub fn current_failure(task: &Task, now_ms: u64) -> Option<String> {
             .map_or(0, |result| result.at_ms)
             .max(task.cursor_ms)
             .max(task.resumed_at_ms);
-        // Use `abs_diff`, so that a future time from a wrong clock cannot hide the failure.
+        // A wrong clock may have left `idle_since_ms` in the future. Use `abs_diff`, so that such a
+        // time cannot hide the failure.
         if task.current_attempt().is_none() && now_ms.abs_diff(idle_since_ms) >= RESTART_GRACE_MS {
             return Some("it should always run, and no program runs it".to_owned());
         }

@@ -12,8 +12,9 @@
 //!    restarts that timeout.
 //! 2. A lease counts from the moment at which a majority last confirmed the leader.
 //! 3. Once the leader has decided to revoke an attempt, it no longer renews the lease.
-//! 4. A leader responds only after committing its `AnnounceLeader` command. After that commit, the
-//!    replicated state refuses delayed decisions of earlier leaders.
+//! 4. A leader responds only after committing its `AnnounceLeader` command. From then on, the
+//!    replicated state refuses delayed decisions of earlier leaders, which could otherwise revoke
+//!    an attempt that this leader has just renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -151,9 +152,9 @@ pub struct Scheduler {
     /// The ids of the sessions that the scheduler has decided to retire. They get no further lease,
     /// even if the `Retire` command is lost.
     retiring_sessions: BTreeSet<u64>,
-    /// `(current second, starts in that second)`, to enforce `TASK_STARTS_PER_S_MAX`. A start is
-    /// stored as the revision that its task had before it. No two starts share a revision, because
-    /// all tasks use one revision counter and each start raises it.
+    /// The current second and the attempts started in it, to enforce `TASK_STARTS_PER_S_MAX`. Each
+    /// start is identified by its task's revision before the start. That revision is unique,
+    /// because all tasks use one revision counter and each start raises it.
     starts_this_second: (u64, BTreeSet<u64>),
 }
 
@@ -646,9 +647,9 @@ impl TaskTimers {
             ),
             (Some(Run { last_attempt, .. }), _) => {
                 // Back off only if the latest attempt ran and failed. Retry at once if it could not
-                // start the work, for example because the task's URL was unreachable. Such an
-                // attempt is not stored in `last_attempt`, whose token then lags behind
-                // `task.fence`.
+                // start the work, for example because the task's URL was unreachable. An attempt
+                // that did not start is never stored in `last_attempt`, so the tokens compared here
+                // differ in that case.
                 let failed_attempt = last_attempt
                     .as_ref()
                     .filter(|ended_attempt| ended_attempt.fence == task.fence);
@@ -788,8 +789,9 @@ impl TaskTimers {
         }
 
         // The cursor was rewound after a backward clock jump, and the clock has now jumped forward
-        // again. Restore the cursor from before the rewind, by skipping zero ticks at that time. Do
-        // so at once, because a second rewind would overwrite the saved cursor.
+        // again. Restore the cursor from before the rewind: skipping an empty series of ticks at
+        // `cursor_ms` moves the cursor there. Do so at once, because a second rewind would
+        // overwrite the saved cursor.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";

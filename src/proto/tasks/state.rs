@@ -78,8 +78,8 @@ pub struct Task {
     pub(super) cursor_ms: u64,
     /// The cursor's value before it was last rewound after a clock jump.
     cursor_before_rewind_ms: u64,
-    /// `(old schedule, start, end)` after a schedule change. The old schedule's ticks in that
-    /// period still need a ledger row.
+    /// Set after a schedule change: `(old schedule, cursor before the change, time of the change)`.
+    /// The old schedule's ticks between those two times still need a ledger row.
     pub replaced_schedule: Option<(Schedule, u64, u64)>,
     /// When a manual run was last requested.
     requested_ms: u64,
@@ -529,8 +529,8 @@ impl Task {
         }
 
         // Had the clock advanced gradually, every tick before `cursor_before_rewind_ms` would have
-        // been handled by now. So an unhandled tick before that time shows a jump. So does a clock
-        // that is already past that time by more than the allowed start delay.
+        // been handled by now. So the clock has jumped if such a tick is still unhandled. It also
+        // counts as a jump if the clock is past that time by more than the allowed start delay.
         let has_clock_jumped = now_ms
             > self.cursor_before_rewind_ms + self.definition.start_delay_ms_max
             || self
@@ -545,9 +545,12 @@ impl Task {
     /// cursor in the future makes upcoming ticks count as already handled.
     ///
     /// The task cannot know whether the old or the new time is right, so the size of the step
-    /// decides. Up to `CLOCK_STEP_MS_MAX`, it never rewinds. Above `CURSOR_AHEAD_MS_MAX`, it always
-    /// rewinds. In between, it rewinds only if the next tick would be lost: the cursor is at or
-    /// past that tick, but neither the current run nor a recent ledger row shows that it ran.
+    /// decides.
+    /// - Up to `CLOCK_STEP_MS_MAX`: never rewind.
+    /// - Above `CURSOR_AHEAD_MS_MAX`: always rewind.
+    /// - In between: rewind only if the next tick would be lost. That is the case if the cursor is
+    ///   at or past the tick, but neither the current run nor a recent ledger row is a run of that
+    ///   tick.
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
         let is_blocked = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_recently(tick_ms);
@@ -603,9 +606,9 @@ impl Task {
             TaskChange::RunNow { .. } if self.run.is_some() => {
                 return Err(TaskError::conflict(name, "has a run under way"));
             }
-            // A run's idempotency key is derived from its time, and must be unique. Make the time
-            // an odd number of milliseconds, so that it never equals a tick (always a whole
-            // second).
+            // A run's idempotency key is derived from its time, so a manual run must not have the
+            // same time as a tick. Ticks are whole seconds, so make the request time an odd number
+            // of milliseconds.
             TaskChange::RunNow { at_ms } => self.requested_ms = at_ms | 1,
             TaskChange::Report { fence, result }
                 if self

@@ -1,8 +1,8 @@
 //! Tests the scheduling of tasks under one kind of failure at a time, and the serialization of
 //! tasks. `tests/sim/tasks.rs` tests combinations of failures.
 //!
-//! A *tick* is a time at which a task is due. A *program* is a client process that takes an attempt
-//! to run the task. Each attempt has a fencing token (`fence`).
+//! A *tick* is a time at which a task is due. A *program* is a worker process, which leases one
+//! attempt of the task and runs it. Each attempt has a fencing token (`fence`).
 
 use serde_json::{Value, json};
 
@@ -432,7 +432,7 @@ fn program_name_belongs_to_one_session_until_it_times_out_even_across_elections(
 }
 
 #[test]
-fn task_count_start_rate_and_pending_ledger_rows_are_bounded() {
+fn limits_apply_to_number_of_tasks_and_start_rate_and_pending_ledger_rows() {
     let mut leader = TestLeader::new(json!({ "every": "10m" }));
     for tick_number in 1..=100 {
         leader.advance_secs(1);

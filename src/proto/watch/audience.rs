@@ -15,7 +15,7 @@ const EVENT_RETENTION_MS: u64 = 60_000;
 /// without a reset.
 pub const LINGER_MS: u64 = 15_000;
 
-/// The maximum number of prefixes that are retained without a client (about 20 MiB). Beyond this
+/// The most prefixes that are retained without a client. This many use about 20 MiB. Beyond this
 /// limit, a prefix is dropped as soon as its last client leaves. That client gets a reset when it
 /// reconnects.
 const LINGERING_PREFIXES_MAX: usize = 16_384;
@@ -49,7 +49,7 @@ struct WatchedPrefix<S> {
 /// The watched prefixes and the retained events of one bucket. `E` is the event type, and `S` is
 /// the signal that wakes the clients of one prefix.
 #[derive(Debug)]
-pub struct Audience<E, S> {
+pub struct WatchEventBuffer<E, S> {
     last_event_number: u64,
     /// Whether `reset` has been called. Clients get nothing before the first reset, which marks the
     /// start of the watch.
@@ -62,7 +62,7 @@ pub struct Audience<E, S> {
     lingering_prefix_count: usize,
 }
 
-impl<E, S> Default for Audience<E, S> {
+impl<E, S> Default for WatchEventBuffer<E, S> {
     fn default() -> Self {
         Self {
             last_event_number: 0,
@@ -75,7 +75,7 @@ impl<E, S> Default for Audience<E, S> {
     }
 }
 
-impl<E: Clone, S: Default> Audience<E, S> {
+impl<E: Clone, S: Default> WatchEventBuffer<E, S> {
     /// Adds a client of this key prefix, and returns the signal that wakes the prefix's clients.
     pub fn join(&mut self, prefix: &[u8]) -> &S {
         let prefixes_of_length = self.prefixes.entry(prefix.len()).or_default();
@@ -255,11 +255,11 @@ impl<E: Clone, S: Default> Audience<E, S> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Audience, EVENT_BYTES_MAX, LINGER_MS, NextEvent};
+    use super::{EVENT_BYTES_MAX, LINGER_MS, NextEvent, WatchEventBuffer};
 
     #[test]
     fn only_a_client_that_falls_behind_gets_a_reset() {
-        let mut audience = Audience::<usize, ()>::default();
+        let mut audience = WatchEventBuffer::<usize, ()>::default();
         audience.join(b"busy/");
         audience.join(b"quiet/");
         assert_eq!(
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn number_of_prefixes_without_clients_is_bounded() {
-        let mut audience = super::Audience::<(), ()>::default();
+        let mut audience = super::WatchEventBuffer::<(), ()>::default();
         for number in 0..=super::LINGERING_PREFIXES_MAX {
             audience.join(&number.to_be_bytes());
             audience.leave(&number.to_be_bytes(), 0);

@@ -6,8 +6,7 @@ use ringfort_base::{checksum, codec};
 
 /// The maximum length of a generated key, excluding the topic's prefix.
 pub const GENERATED_KEY_BYTES_MAX: usize = 45;
-/// The width of the counter that follows the millisecond timestamp in a UUID, as in method 1 of the
-/// RFC.
+/// The width of the counter that follows the millisecond timestamp in a UUID (RFC 9562, method 1).
 const COUNTER_BITS: u32 = 12;
 
 /// Keys stay in ascending order if the clock steps back by up to this much. After a larger step,

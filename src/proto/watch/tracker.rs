@@ -68,10 +68,12 @@ struct PendingRead {
 #[derive(Debug)]
 struct LastRead {
     read_context: Context,
-    /// The causal context that an owner reported for the key's last deletion. A read finds no
-    /// object after a deletion in a strong (linearizable) bucket, or after a tombstone purge.
-    /// `read_context` is then empty, so only this field distinguishes one deletion from the next.
-    /// Empty if the read found an object.
+    /// If the read found no object, the causal context that an owner reported for the key's
+    /// deletion. Otherwise empty.
+    ///
+    /// A deleted key has no object in a strong (linearizable) bucket, or once its tombstone is
+    /// purged. `read_context` is then empty, so only this field distinguishes one deletion from the
+    /// next.
     deletion_context: Context,
 }
 
@@ -187,8 +189,8 @@ impl Tracker {
         };
 
         owner.cursor = Some(page.next_cursor);
-        // Do not count an owner with a newer layout as responsive. This node's layout is outdated,
-        // so this node may be polling the wrong owners.
+        // A newer layout in the response means that this node's layout is outdated, and that this
+        // node may be polling the wrong owners. So do not count such an owner as responsive.
         if page.layout_version <= self.layout_version {
             owner.last_response_ms = Some(now_ms);
         }

@@ -251,7 +251,7 @@ impl Cluster {
             .request_frame(Request::LastSeenPositions, DIAGNOSIS_TIMEOUT)
             .encode();
         let frame = self
-            .send_request(node, Lane::Requests, body, DIAGNOSIS_TIMEOUT)
+            .send_request(node, Lane::Foreground, body, DIAGNOSIS_TIMEOUT)
             .await
             .ok()?;
         Some(frame.view_index)

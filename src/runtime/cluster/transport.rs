@@ -25,7 +25,7 @@ pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// Requests that a client waits for.
-    Requests,
+    Foreground,
     /// Large transfers, such as partition moves and hinted handoff.
     Bulk,
 }
@@ -62,9 +62,9 @@ pub trait PeerTransport: Send + Sync + 'static {
     /// The time since anything arrived from a member. `None` if nothing ever did.
     fn time_since_received(&self, from: NodeId) -> Option<Duration>;
 
-    /// Whether this node has failed to open the [`Lane::Requests`] channel to a member. This node
+    /// Whether this node has failed to open the `Lane::Foreground` channel to a member. This node
     /// may still receive messages from that member.
-    fn is_down(&self, to: NodeId) -> bool;
+    fn has_connect_failed(&self, to: NodeId) -> bool;
 
     /// The bytes that are queued for sending, summed over all members.
     fn queued_bytes(&self) -> usize;

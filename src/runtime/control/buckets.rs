@@ -70,15 +70,15 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // A caller with a `base_state` already uses optimistic concurrency control (see
-        // `Caller::based_on`). It handles conflicts itself, so `edit` is not needed.
+        // `base_state` is a snapshot of the cluster metadata on which the caller's change is
+        // conditional. Such a caller handles conflicts itself, so skip the retry loop below.
         if caller.base_state.is_some() {
             self.raft.catch_up().await?;
             return self.try_put_bucket(caller, name, options).await;
         }
 
-        // Unset options are copied from the current definition, which may change concurrently.
-        // `edit` retries in that case, so that the concurrent change is not overwritten.
+        // Unset options are copied from the current definition. If that definition changes
+        // concurrently, `Self::edit` retries, so that the concurrent change is not overwritten.
         let options = &options;
         let try_put = |conditional_caller| async move {
             self.try_put_bucket(&conditional_caller, name, options.clone())

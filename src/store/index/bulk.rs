@@ -16,12 +16,12 @@ use crate::index::view::View;
 /// Enough for one popular file, such as a firmware image that many devices download.
 const CACHE_BYTES: u64 = 24 << 20;
 
-pub(super) struct BulkReader {
+pub(super) struct LargeObjectReader {
     cache: Arc<Cache>,
     reopened_tables: Mutex<BTreeMap<TableId, Table>>,
 }
 
-impl BulkReader {
+impl LargeObjectReader {
     pub(super) fn new() -> Self {
         let cache = Arc::new(Cache::with_capacity_bytes(cache_size::scaled_for_tests(
             CACHE_BYTES,
@@ -32,8 +32,8 @@ impl BulkReader {
         }
     }
 
-    /// Reads a key from the tables. Returns `None` if the key is absent, and also if a memtable has
-    /// a change for the key.
+    /// Reads a key from the tables. Returns `None` if the key is absent, or if a memtable has a
+    /// newer change for the key. After `None`, the caller must fall back to an ordinary read.
     pub(super) fn get(&self, view: &View, key: &[u8]) -> Result<Option<Slice>> {
         if view.get_in_memory(key).is_some() {
             return Ok(None);

@@ -32,7 +32,7 @@ use ringfort_base::cgroup;
 use super::settings;
 use crate::cache_size;
 use crate::data_dir::sync_dir;
-use crate::index::bulk::BulkReader;
+use crate::index::bulk::LargeObjectReader;
 use crate::index::compactor::Compactor;
 use crate::index::guard::CompactionGuard;
 use crate::index::levels::{Levels, total_file_bytes};
@@ -86,7 +86,7 @@ pub struct FjallIndex {
     seqno_counter: SequenceNumberCounter,
     dir: PathBuf,
     cache_bytes: u64,
-    bulk_reader: OnceLock<BulkReader>,
+    bulk_reader: OnceLock<LargeObjectReader>,
     /// Whether the code that uses this index will salvage damaged tables. If false, writes fail
     /// once a merge has read a damaged table.
     is_salvage_expected: AtomicBool,
@@ -480,7 +480,7 @@ impl Index for FjallIndex {
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         let value = self
             .bulk_reader
-            .get_or_init(BulkReader::new)
+            .get_or_init(LargeObjectReader::new)
             .get(&self.views.current(), key);
         Ok(value.map_err(|error| from_lsm(&error))?.map(Into::into))
     }

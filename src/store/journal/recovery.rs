@@ -26,7 +26,7 @@ pub struct JournalIdentity {
     /// The generation is 0 for a new node, and rises each time an operator accepts a data loss.
     pub generation: u64,
     /// The journal's random id. Every segment and group carries it.
-    pub tag: u64,
+    pub journal_id: u64,
 }
 
 /// Called for each replayed group, with its records and its end position.
@@ -239,11 +239,14 @@ pub fn create_with_first_group<D: Disk>(
     first_group: u64,
 ) -> Result<Log<D>, JournalError> {
     let to_no_space_error = |source| JournalError::NoSpace { source };
-    let first_segment = log::prepare_segment(&*disk, identity.tag, 1, sizes.first_segment_bytes)
-        .map_err(to_no_space_error)?;
+    let first_segment =
+        log::prepare_segment(&*disk, identity.journal_id, 1, sizes.first_segment_bytes)
+            .map_err(to_no_space_error)?;
 
-    let initial_chain =
-        ringfort_base::checksum::sha256_16(&[b"ringfort journal", &identity.tag.to_le_bytes()]);
+    let initial_chain = ringfort_base::checksum::sha256_16(&[
+        b"ringfort journal",
+        &identity.journal_id.to_le_bytes(),
+    ]);
     let start = Position {
         segment_number: 1,
         offset: format::SEGMENT_HEADER_BYTES as u64,
@@ -256,7 +259,7 @@ pub fn create_with_first_group<D: Disk>(
         cluster: identity.cluster,
         node: identity.node,
         generation: identity.generation,
-        tag: identity.tag,
+        tag: identity.journal_id,
         checkpoint: start,
         durable_group: first_group - 1,
         is_closed_cleanly: false,
@@ -304,6 +307,8 @@ struct SegmentScan<'a, D: Disk> {
 /// Where a scan ended.
 struct ScanEnd<F> {
     position: Position,
+    /// Whether the last replayed group is an idle mark: an empty group whose presence proves that
+    /// the preceding group was written completely. Also true if no group was replayed.
     ends_with_idle_mark: bool,
     file: F,
     /// The last segment's bytes.
@@ -394,9 +399,9 @@ impl<D: Disk> SegmentScan<'_, D> {
             .then_some(group)
     }
 
-    /// Whether a segment exists and was in use, as opposed to a preallocated spare. A used segment
-    /// can be empty too, if an earlier recovery truncated its first group. A spare is always the
-    /// last segment, so an empty segment with a successor counts as used.
+    /// Whether a segment exists and was in use, as opposed to a preallocated spare. A spare is
+    /// empty and is always the last segment. An empty segment with a successor was thus in use: an
+    /// earlier recovery truncated its first group.
     fn was_in_use(&self, number: u64) -> Result<bool, JournalError> {
         if !self.segment_numbers.contains(&number) {
             return Ok(false);

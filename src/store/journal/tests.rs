@@ -41,7 +41,7 @@ fn journal_identity(tag: u64) -> JournalIdentity {
         cluster: ClusterId(7),
         node: NodeId(9),
         generation: 0,
-        tag,
+        journal_id: tag,
     }
 }
 

@@ -208,9 +208,12 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub fn search_field_index(&self, search: &SearchRequest) -> IndexResponse {
         let bucket = search.index.bucket;
         let has_lost_keys = |partition: &PartitionId| {
-            self.shared
-                .gaps
-                .affects_listing(*partition, bucket, LeafSet::ALL, [None, None])
+            self.shared.lost_key_ranges.affects_listing(
+                *partition,
+                bucket,
+                LeafSet::ALL,
+                [None, None],
+            )
         };
         let lost_partitions: Partitions = search.partitions.iter().filter(has_lost_keys).collect();
         if lost_partitions.is_empty() {

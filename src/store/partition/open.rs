@@ -194,7 +194,7 @@ fn open_with_parts<D: Disk, I: Index>(
         partitions: empty_partitions(),
         overlay_bytes: AtomicUsize::new(0),
         index,
-        gaps,
+        lost_key_ranges: gaps,
         is_actor_blocked: AtomicBool::new(false),
         are_files_missing: AtomicBool::new(false),
         enlarged_cache_partitions: Vec::new().into(),
@@ -217,7 +217,7 @@ fn open_with_parts<D: Disk, I: Index>(
         cluster: owner.cluster,
         node: owner.node,
         generation: 0,
-        tag: journal_tag,
+        journal_id: journal_tag,
     };
     let journal_identity = owner.is_first_start.then_some(journal_identity);
     let (mut log, mut report) = recovery::open(

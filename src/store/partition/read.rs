@@ -31,7 +31,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Like [`Self::read`], for a large value that should stay out of the main cache.
     pub fn read_bulk(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        if !self.shared.gaps.is_empty()
+        if !self.shared.lost_key_ranges.is_empty()
             || self.shared.lock(key.partition()).overlay.contains_key(key)
         {
             return self.read(key);
@@ -128,7 +128,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         key: &IndexKey,
         read: impl FnOnce() -> Result<Option<T>, StoreError>,
     ) -> Result<Option<T>, StoreError> {
-        let gaps = &self.shared.gaps;
+        let gaps = &self.shared.lost_key_ranges;
         let gap_state = || {
             (
                 gaps.contains(key.as_bytes()),
@@ -218,7 +218,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     fn report_damage(&self, key: &IndexKey, error: StoreError) -> StoreError {
         // Damage inside a gap (a lost key range) is already recorded.
-        if !self.shared.gaps.contains(key.as_bytes()) {
+        if !self.shared.lost_key_ranges.contains(key.as_bytes()) {
             self.shared.damage.record(key.partition(), &error);
         }
         error

@@ -65,7 +65,13 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
 
         let first_missing_group =
             next_group.filter(|next_group| is_behind_checkpoint(*next_group, checkpoint_group));
-        if first_missing_group.is_none() && self.shared.gaps.unverified_partitions().is_empty() {
+        if first_missing_group.is_none()
+            && self
+                .shared
+                .lost_key_ranges
+                .unverified_partitions()
+                .is_empty()
+        {
             return Ok(());
         }
 
@@ -78,7 +84,11 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         repair_guard.restart_scrub();
         self.shared
             .fill_gaps_from(&journal_tail, &mut repair_guard)?;
-        self.must_verify_gaps = !self.shared.gaps.unverified_partitions().is_empty();
+        self.must_verify_gaps = !self
+            .shared
+            .lost_key_ranges
+            .unverified_partitions()
+            .is_empty();
 
         // Save the index's position, so that the next startup does not treat the index as behind
         // again. The gaps now record what the index lacks.
@@ -118,14 +128,18 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             );
             return Ok(self
                 .shared
-                .gaps
+                .lost_key_ranges
                 .add_lost_ranges(&[LostRange::everything(true)])?);
         };
 
         // If the index has lost tables, and the summaries lack these groups, discard the summaries.
         // Updating them needs the old versions that the groups replace, and those versions may have
         // been in the lost tables.
-        if !self.shared.gaps.unverified_partitions().is_empty()
+        if !self
+            .shared
+            .lost_key_ranges
+            .unverified_partitions()
+            .is_empty()
             && first_group >= self.shared.summaries.next_group()
         {
             self.shared.summaries.begin_repair().discard()?;

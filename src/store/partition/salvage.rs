@@ -116,11 +116,11 @@ impl<I: Index> Shared<I> {
         tail: &JournalTail,
         repair_guard: &mut RepairGuard<'_>,
     ) -> Result<(), IndexError> {
-        let changes = tail.last_changes(|key| self.gaps.is_in_unverified_gap(key));
+        let changes = tail.last_changes(|key| self.lost_key_ranges.is_in_unverified_gap(key));
         repair_guard.rewrite(&self.index, changes)?;
 
         if tail.has_all_writes() {
-            self.gaps.close_unverified()
+            self.lost_key_ranges.close_unverified()
         } else {
             Ok(())
         }
@@ -158,7 +158,7 @@ impl<I: Index> Shared<I> {
             "stored objects are damaged"
         );
         repair_guard.rewrite(&self.index, changes)?;
-        self.gaps.add_damaged_objects(&lost_keys)?;
+        self.lost_key_ranges.add_damaged_objects(&lost_keys)?;
 
         // The partition's summary (its Merkle trees) still includes the lost objects, so it must be
         // rebuilt. But keep the summary while the partition has unverified gaps, because the scrub
@@ -174,7 +174,11 @@ impl<I: Index> Shared<I> {
                 },
             );
             self.clear_cache(partition);
-            if !self.gaps.unverified_partitions().contains(partition) {
+            if !self
+                .lost_key_ranges
+                .unverified_partitions()
+                .contains(partition)
+            {
                 repair_guard.invalidate(partition);
             }
         }
@@ -185,13 +189,14 @@ impl<I: Index> Shared<I> {
 
 impl<D: Disk, I: Index> Store<D, I> {
     pub fn gaps(&self) -> &Gaps {
-        &self.shared.gaps
+        &self.shared.lost_key_ranges
     }
 
     /// Whether `key` is damaged or lost, so that this node can neither read nor change it. Reads
     /// the index only if the store has gaps or known damage.
     pub fn is_lost(&self, key: &IndexKey) -> bool {
-        let may_be_lost = !self.shared.gaps.is_empty() || self.shared.damage.is_damaged();
+        let may_be_lost =
+            !self.shared.lost_key_ranges.is_empty() || self.shared.damage.is_damaged();
         may_be_lost && matches!(self.read_newest(key), Err(StoreError::Corrupt { .. }))
     }
 
@@ -211,7 +216,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         let mut partition = self.shared.lock(key.partition());
 
         let (local_object, has_local_entry) = match self.read_newest_despite_gaps(&partition, key) {
-            Ok(Some(_)) if !self.shared.gaps.may_be_outdated(key.as_bytes()) => return Ok(None),
+            Ok(Some(_)) if !self.shared.lost_key_ranges.may_be_outdated(key.as_bytes()) => {
+                return Ok(None);
+            }
             Ok(Some(local_object)) => {
                 ((!refill.has_all_acked_writes).then_some(local_object), true)
             }
@@ -257,9 +264,9 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// the buckets in which it stays open. All refills must already be durable, and the node must
     /// have [switched](Self::renew_actor) to a new actor (writer id).
     pub fn close_gaps(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
-        let gaps_before = self.shared.gaps.all();
-        self.shared.gaps.close(gaps_to_close)?;
-        if self.shared.gaps.all() != gaps_before {
+        let gaps_before = self.shared.lost_key_ranges.all();
+        self.shared.lost_key_ranges.close(gaps_to_close)?;
+        if self.shared.lost_key_ranges.all() != gaps_before {
             self.shared.damage.count_repair();
         }
         Ok(())
@@ -288,7 +295,7 @@ impl DiskStore {
         let mut damaged_keys = Vec::new();
         let page_result = check.read_page(&mut damaged_keys)?;
 
-        damaged_keys.retain(|key| !self.shared.gaps.contains(key));
+        damaged_keys.retain(|key| !self.shared.lost_key_ranges.contains(key));
         if !damaged_keys.is_empty() {
             self.shared.repair_objects(&self.disk, &damaged_keys)?;
         }
@@ -312,7 +319,7 @@ impl DiskStore {
         let Shared {
             index,
             summaries,
-            gaps,
+            lost_key_ranges: gaps,
             ..
         } = &*self.shared;
         let prepared_salvage = index.prepare_salvage(damaged_table_ids)?;

@@ -62,9 +62,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         // Keep a copy of the gaps (lost key ranges) with the snapshot, because the snapshot will
         // still lack those keys after the live index is repaired. A gap may open or close while the
         // snapshot is taken, so read the gaps both before and after.
-        let mut gaps = self.shared.gaps.all();
+        let mut gaps = self.shared.lost_key_ranges.all();
         let snapshot_scan = self.shared.index.snapshot_with(overlay_objects);
-        gaps.extend(self.shared.gaps.all());
+        gaps.extend(self.shared.lost_key_ranges.all());
         Box::new(move |from, to, visit| {
             if gaps.iter().any(|gap| gap.overlaps(from, to)) {
                 return Err(IndexError::Corrupt {
@@ -175,7 +175,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         from: &[u8],
         to: &[u8],
     ) -> Result<(), StoreError> {
-        if self.shared.gaps.overlaps(from, to) {
+        if self.shared.lost_key_ranges.overlaps(from, to) {
             return Err(StoreError::Corrupt {
                 detail: format!("a part of partition {partition} is lost"),
             });

@@ -333,15 +333,15 @@ impl Summaries {
     }
 
     /// Saves the summaries and seals the memtable, which starts flushing all changes so far.
-    /// `fields_manifest_version` identifies the current state of the secondary indexes' tree, and
-    /// is stored in the [`IndexPosition`].
+    /// `secondary_manifest_version` identifies the current state of the LSM tree that holds the
+    /// secondary indexes. It is stored in the [`IndexPosition`].
     pub(super) fn start_checkpoint(
         &self,
         index: &impl Index,
-        fields_manifest_version: u64,
+        secondary_manifest_version: u64,
     ) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
-        writer.index_position.fields_manifest_version = fields_manifest_version;
+        writer.index_position.fields_manifest_version = secondary_manifest_version;
         self.save_and_seal(writer, index)
     }
 
@@ -489,9 +489,9 @@ pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
 }
 
 impl SummaryWriter {
-    /// Whether `group` is the next group for the summaries to apply. One skipped group is
-    /// tolerated. An idle journal appends an empty group and moves its checkpoint past it, so that
-    /// group is never replayed.
+    /// Whether `group` is the next group for the summaries to apply. A gap of one group is allowed,
+    /// because an idle journal appends an empty group that is never replayed: the journal's
+    /// checkpoint moves past it.
     fn is_next_group(&self, group: u64) -> bool {
         (self.next_group..=self.next_group + 1).contains(&group)
     }

@@ -249,7 +249,7 @@ impl JournalRepair {
             cluster: owner.cluster,
             node: owner.node,
             generation: self.generation,
-            tag: journal_nonce,
+            journal_id: journal_nonce,
         };
         let mut log = recovery::create_with_first_group(
             Arc::new(FsDisk::new(unfinished_dir.clone())),

@@ -165,7 +165,7 @@ impl DataDir {
             cluster: superblock.cluster,
             node: superblock.node,
             generation: 1,
-            tag: superblock.tag,
+            journal_id: superblock.tag,
         };
         recovery::create_with_first_group(
             disk,

@@ -16,7 +16,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::watch::audience::{Audience, NextEvent};
+use ringfort_proto::watch::audience::{NextEvent, WatchEventBuffer};
 use ringfort_proto::watch::feed::{Cursor, Feed, FeedPage, POLL_WAIT_MS};
 use ringfort_proto::watch::tracker::{Tracker, TrackerEffect};
 
@@ -44,7 +44,7 @@ struct Watched {
     tracker: Tracker,
     /// The job of the open poll at each owner.
     polls: BTreeMap<NodeId, u64>,
-    audience: Audience<(KeyId, Context), ()>,
+    audience: WatchEventBuffer<(KeyId, Context), ()>,
     seen: Option<u64>,
 }
 
@@ -86,7 +86,7 @@ impl Node {
     pub(super) fn start_watch(&mut self, io: &Io) {
         let view = self.view(io);
         let watched = view.buckets.iter().filter(|_| io.is_watched).map(|bucket| {
-            let mut audience = Audience::default();
+            let mut audience = WatchEventBuffer::default();
             audience.join(b"");
             let tracker = Tracker::new(self.id, &view.layout, bucket.numbers, io.now_ms());
             Watched {

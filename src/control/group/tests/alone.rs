@@ -169,8 +169,8 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
     );
     let piped_bytes = fs::read(&fifo_path).unwrap();
     let state_before = node_thread.join().unwrap();
-    // The FIFO received exactly one snapshot. It holds the state from when the snapshot was
-    // triggered, not the final state.
+    // The FIFO received exactly one snapshot. That snapshot holds the state from when the snapshot
+    // was triggered, not the final state.
     let snapshot_bytes = piped_bytes;
     let decoded_snapshot = snapshot::decode(&snapshot_bytes).unwrap();
     let snapshot_round: u32 = decoded_snapshot.state.buckets["a"].csv_columns[0]

@@ -233,8 +233,8 @@ async fn a_leader_with_a_slow_disk_sends_heartbeats_for_two_seconds_and_then_ste
     .await;
     leader_group.0.log.pretend_stalled(1000);
     assert!(leader_group.0.has_live_leader());
-    // A leader with a slow disk sends `SlowDiskHeartbeat`, which counts as a normal heartbeat.
-    // Isolate the follower, so that it receives only the heartbeats that this test injects.
+    // Check that a follower accepts `SlowDiskHeartbeat` as a heartbeat. Isolate the follower first,
+    // so that it receives only the heartbeats that this test injects.
     let follower = cluster.node(if leader == 1 { 2 } else { 1 });
     let ballot = leader_group.0.leader_ballot().unwrap();
     cluster.isolate(follower.0.local_id.0);

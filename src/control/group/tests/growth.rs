@@ -131,8 +131,8 @@ async fn a_sole_voter_leads_at_once_and_has_its_state_after_opening() {
     let group = cluster.start(1, StartMode::Existing).await;
     assert!(group.status().term > term);
     assert!(group.status().role == Role::Leader);
-    // The elapsed time depends on the speed of disk syncs, so it is checked only under `tests/run
-    // --performance`.
+    // The elapsed time depends on the speed of disk syncs, so it is checked only if
+    // `RINGFORT_TIMED` is set, as in `tests/run --performance`.
     if std::env::var_os("RINGFORT_TIMED").is_some() {
         assert!(
             started_at.elapsed() < 2 * CONTROL_LEASE,
@@ -342,8 +342,8 @@ async fn a_node_may_not_send_reports_about_another_node() {
         );
     }
     assert_eq!(leader.state(), state_before);
-    // A node may report on itself. Any node may send an operator's command, or a command that is
-    // not a report.
+    // A node may report on itself. It may also relay an operator's command about another node, and
+    // send any command that is not a report.
     for (command, from) in [
         (&progress_report, leader_id),
         (&announce_command, leader_id),

@@ -20,12 +20,12 @@ use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 const ALARM_LAG_MS: u64 = 30_000;
 
 /// The changes to data and settings in the timeline (the log of cluster events), newest first.
-fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
+fn timeline_changes(bundle_files: &Documents) -> Vec<SuspectChange> {
     let parse_change = |entry: &Value| {
         let facts = parse_at(entry, "/facts")?;
         SuspectChange::new(text_at(entry, "/at"), text_at(entry, "/text"), facts)
     };
-    document_items(documents, "timeline", "/entries")
+    document_items(bundle_files, "timeline", "/entries")
         .iter()
         .rev()
         .filter_map(parse_change)
@@ -35,9 +35,13 @@ fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
 /// Adds to `finding` the suspects (recorded changes that may explain `alarm`), and advice that
 /// support staff can pass on to the customer. Handles only alarms that clients, the app or the
 /// configuration may have caused. Alarms about a faulty machine are skipped.
-pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, finding: &mut Finding) {
+pub(super) fn add_suspects_and_advice(
+    bundle_files: &Documents,
+    alarm: &Value,
+    finding: &mut Finding,
+) {
     if Code::from_name(&text_at(alarm, "/code")) == Some(Code::AppAlarm) {
-        return link_deployment(documents, finding);
+        return link_deployment(bundle_files, finding);
     }
 
     let is_client_or_config_code = |code: &Code| {
@@ -70,12 +74,11 @@ pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, find
     } else {
         Onset::AlarmTimeOnly
     };
-    let mut changes = timeline_changes(documents);
+    let mut changes = timeline_changes(bundle_files);
 
-    // List no suspects for a rollback of the app (the customer's deployed code). It is reported as
-    // an `app_failing` alarm without a machine, and the alarm's text already names the failed and
-    // the restored version. The timeline shows the rollback as a change, but the rollback is the
-    // result of the failure and not its cause.
+    // An `app_failing` alarm that names no machine means that the app (the customer's deployed
+    // code) was rolled back. List no suspects for it. The alarm's text already names both versions,
+    // and the rollback in the timeline is the result of the failure, not its cause.
     if code == Code::AppFailing
         && facts.machine.is_none()
         && alarm.get("node").is_none_or(Value::is_null)
@@ -87,7 +90,7 @@ pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, find
     // Drop a change from the suspects if requests like the refused ones still succeeded long after
     // it. Such a change did not cause the refusals.
     if matches!(code, Code::AccessRefused | Code::RequestsRefused)
-        && let Some(success_ms) = last_success_ms(documents, &facts.resources)
+        && let Some(success_ms) = last_success_ms(bundle_files, &facts.resources)
     {
         let last_working_ms = success_ms.min(*onset_range_ms.start());
         changes.retain(|change| {
@@ -121,13 +124,13 @@ pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, find
     if code == Code::SinkParked {
         finding
             .evidence
-            .extend(describe_rejected_deliveries(documents, &facts.resources));
+            .extend(describe_rejected_deliveries(bundle_files, &facts.resources));
     }
 }
 
 /// When a request similar to the refused ones last succeeded. A similar request has the same
 /// caller, and the same bucket if `refused_resources` names a bucket.
-fn last_success_ms(documents: &Documents, refused_resources: &[Resource]) -> Option<u64> {
+fn last_success_ms(bundle_files: &Documents, refused_resources: &[Resource]) -> Option<u64> {
     let includes_bucket = refused_resources
         .iter()
         .any(|resource| resource.kind == ResourceKind::Bucket);
@@ -141,7 +144,7 @@ fn last_success_ms(documents: &Documents, refused_resources: &[Resource]) -> Opt
                     .is_some_and(|resource| refused_resources.contains(&resource)))
     };
 
-    let all_series = document_items(documents, "outcomes", "/series").iter();
+    let all_series = document_items(bundle_files, "outcomes", "/series").iter();
     let successes = all_series.filter(|entry| {
         parse_at(entry, "").is_some_and(|series: Series| is_similar_success(&series))
     });
@@ -153,14 +156,14 @@ fn last_success_ms(documents: &Documents, refused_resources: &[Resource]) -> Opt
 /// Returns a line of evidence if the receiver of one of `sinks` has rejected deliveries. The alarm
 /// `sink_parked` says only that deliveries were parked (dead-lettered), which an operator's command
 /// can also cause.
-fn describe_rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<String> {
+fn describe_rejected_deliveries(bundle_files: &Documents, sinks: &[Resource]) -> Option<String> {
     let is_rejection = |series: &&Value| {
         let sink = ResourceKind::Sink.named(&text_at(series, "/object"));
         text_at(series, "/kind") == "sink"
             && text_at(series, "/result") == "rejected"
             && sinks.contains(&sink)
     };
-    let series = document_items(documents, "outcomes", "/series")
+    let series = document_items(bundle_files, "outcomes", "/series")
         .iter()
         .find(is_rejection)?;
     Some(format!(
@@ -171,16 +174,16 @@ fn describe_rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Op
 
 /// If a deployment came just before an alarm from the app, adds the deployment to `finding` as a
 /// possible cause. The new version may raise the alarm by mistake.
-fn link_deployment(documents: &Documents, finding: &mut Finding) {
+fn link_deployment(bundle_files: &Documents, finding: &mut Finding) {
     let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
         return;
     };
     // The first version of an app is not a suspect, because no earlier version is known to work.
-    if document_items(documents, "app", "/app/versions").len() < 2 {
+    if document_items(bundle_files, "app", "/app/versions").len() < 2 {
         return;
     }
 
-    let mut deployments = timeline_changes(documents);
+    let mut deployments = timeline_changes(bundle_files);
     deployments.retain(|change| change.facts.action == Some(AuditAction::Deploy));
 
     let onset_range_ms = since_ms.saturating_sub(ALARM_LAG_MS)..=since_ms;
@@ -202,9 +205,9 @@ fn link_deployment(documents: &Documents, finding: &mut Finding) {
 
 /// Reports, for each bucket, the latest import that changed the bucket's columns. Such an import
 /// can break the bucket's readers although it reports no error.
-pub(super) fn column_change_findings(documents: &Documents) -> Vec<Finding> {
+pub(super) fn column_change_findings(bundle_files: &Documents) -> Vec<Finding> {
     let mut reported_buckets = std::collections::BTreeSet::new();
-    let mut changes = timeline_changes(documents);
+    let mut changes = timeline_changes(bundle_files);
     changes.retain(|change| {
         change.facts.action == Some(AuditAction::ChangeColumns)
             && reported_buckets.insert(change.facts.resources.clone())
@@ -226,8 +229,8 @@ pub(super) fn column_change_findings(documents: &Documents) -> Vec<Finding> {
 
 /// Reports each bucket that was removed from a sink, is in no other sink, and still receives
 /// writes. The sink's receiver then misses those writes, although nothing fails.
-pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> {
-    let sinks = document_items(documents, "sinks", "/sinks");
+pub(super) fn buckets_dropped_from_sinks(bundle_files: &Documents) -> Vec<Finding> {
+    let sinks = document_items(bundle_files, "sinks", "/sinks");
     let has_sink = |bucket: &str| {
         sinks
             .iter()
@@ -235,7 +238,7 @@ pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> 
             .any(|name| name == bucket)
     };
     let receives_writes = |bucket: &str| {
-        document_items(documents, "outcomes", "/series")
+        document_items(bundle_files, "outcomes", "/series")
             .iter()
             .any(|series| {
                 ["/activity", "/object", "/result"].map(|pointer| text_at(series, pointer))
@@ -246,7 +249,7 @@ pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> 
 
     let mut reported_buckets = std::collections::BTreeSet::new();
     let mut findings = Vec::new();
-    for change in timeline_changes(documents)
+    for change in timeline_changes(bundle_files)
         .into_iter()
         .filter(|change| change.facts.action == Some(AuditAction::Change))
     {
@@ -289,8 +292,8 @@ pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> 
 
 /// Describes the document versions that are staged (scheduled to take effect later), and the paused
 /// tasks, import sources and sinks.
-pub(super) fn describe_staged_and_paused(documents: &Documents) -> Vec<String> {
-    let staged = document_items(documents, "documents", "/staged")
+pub(super) fn describe_staged_and_paused(bundle_files: &Documents) -> Vec<String> {
+    let staged = document_items(bundle_files, "documents", "/staged")
         .iter()
         .take(2 * PAST_EVENTS_MAX)
         .map(describe_staged);
@@ -298,7 +301,7 @@ pub(super) fn describe_staged_and_paused(documents: &Documents) -> Vec<String> {
     let paused = [("Task", "tasks"), ("Source", "sources"), ("Sink", "sinks")]
         .into_iter()
         .flat_map(|(kind, document)| {
-            let paused = document_items(documents, document, &format!("/{document}"))
+            let paused = document_items(bundle_files, document, &format!("/{document}"))
                 .iter()
                 .filter(|item| text_at(item, "/state") == "paused");
             paused.map(move |item| format!("{kind} `{}` is paused.", text_at(item, "/name")))
@@ -323,8 +326,8 @@ fn describe_staged(staged_version: &Value) -> String {
 }
 
 /// The latest changes that can remove data or access.
-pub(super) fn destructive_changes(documents: &Documents) -> Vec<String> {
-    let removals = timeline_changes(documents)
+pub(super) fn destructive_changes(bundle_files: &Documents) -> Vec<String> {
+    let removals = timeline_changes(bundle_files)
         .into_iter()
         .filter(|change| change.effects.is_destructive);
     removals
@@ -335,11 +338,11 @@ pub(super) fn destructive_changes(documents: &Documents) -> Vec<String> {
 
 /// The latest changes, except for [`destructive_changes`] and the admission of new nodes to the
 /// cluster.
-pub(super) fn latest_other_changes(documents: &Documents) -> Vec<String> {
+pub(super) fn latest_other_changes(bundle_files: &Documents) -> Vec<String> {
     let is_listed = |change: &SuspectChange| {
         !change.effects.is_destructive && change.facts.action != Some(AuditAction::AdmitNode)
     };
-    let changes = timeline_changes(documents).into_iter().filter(is_listed);
+    let changes = timeline_changes(bundle_files).into_iter().filter(is_listed);
     changes
         .take(PAST_EVENTS_MAX)
         .map(|change| format!("{}: {}", change.at, change.text))

@@ -412,7 +412,11 @@ impl ClusterEvidence<'_> {
         };
 
         match self.blocking_condition(cause) {
-            Some(BlockingCondition { text, to_do, .. }) => LastingChange {
+            Some(BlockingCondition {
+                text,
+                advice: to_do,
+                ..
+            }) => LastingChange {
                 trigger: text,
                 to_do,
                 impact: finding.impact.max(Impact::WorkSlow),
@@ -475,7 +479,7 @@ impl ClusterEvidence<'_> {
             resource: queue,
             text: "A worker holds a job and keeps extending its lease, and has finished none in the last minute."
                 .to_owned(),
-            to_do: "Find out what that job waits for. The option `--timeout` of `ringfort queue work` ends a command \
+            advice: "Find out what that job waits for. The option `--timeout` of `ringfort queue work` ends a command \
                 that hangs."
                 .to_owned(),
         })

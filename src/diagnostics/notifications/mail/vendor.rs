@@ -1,5 +1,6 @@
-//! Sends the mails related to check-ins. A check-in is the cluster's periodic status report to the
-//! vendor. `mail_summary` sends that report, and `mail_notice` notifies the customer's admins.
+//! Sends the mails related to check-ins. In a check-in, the cluster sends the vendor a periodic
+//! summary of its status. `mail_summary` mails that summary, and `mail_notice` notifies the
+//! customer's admins.
 
 use lettre::message::{MultiPart, SinglePart};
 

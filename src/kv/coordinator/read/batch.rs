@@ -2,8 +2,8 @@
 //! request to each owner (replica). A *digest* is the causal context of the owner's copy, without
 //! the value.
 //!
-//! Each read has its own quorum state machine. A read joins only messages that have not been sent
-//! yet, so it never sees an owner's state from before the read began.
+//! Each read has its own quorum state machine. A read never shares a request that was already sent,
+//! because the response could show the owner's state from before the read began.
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -171,7 +171,8 @@ impl ReadBatch {
         let body = cluster
             .request_frame(Request::Contexts(keys), REPLICA_RESPONSE_TIMEOUT)
             .encode();
-        let response = cluster.send_request(owner, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
+        let response =
+            cluster.send_request(owner, Lane::Foreground, body, REPLICA_RESPONSE_TIMEOUT);
         self.in_flight.push(Box::pin(
             response.map(move |response| parse_responses(owner, &read_indexes, response.ok())),
         ));

@@ -169,14 +169,14 @@ pub(crate) fn resources_in_text(text: &str) -> Vec<Resource> {
         .zip(quoted_parts)
         .filter_map(|(preceding_text, name)| {
             // Skip a token's id, which may stand between the kind and the name, as in "token 7, `d`".
-            let is_number = |word: &str| {
+            let is_id_with_comma = |word: &str| {
                 word.strip_suffix(',')
                     .is_some_and(|digits| digits.parse::<u64>().is_ok())
             };
             let kind_word = preceding_text
                 .strip_suffix(' ')?
                 .rsplit([' ', '('])
-                .find(|word| !is_number(word))?;
+                .find(|word| !is_id_with_comma(word))?;
             Some(ResourceKind::parse(&kind_word.to_ascii_lowercase())?.named(name))
         });
 

@@ -13,7 +13,7 @@ pub const BUSY_COMPARISON_INTERVAL_MS: u64 = 10_000;
 /// While the roots keep differing, one in this many comparisons is [`CompareMode::Thorough`].
 pub const THOROUGH_COMPARISON_PERIOD: u32 = 64;
 /// A comparison that reads at least this many pages of key fingerprints (hashes) is expensive. If
-/// it repairs nothing, the next comparison waits for a backoff.
+/// it is aborted or finds nothing to repair, a backoff delays the next comparison.
 pub const LONG_SEARCH_PAGES: u32 = 16;
 const BACKOFF_MS_MAX: u64 = 3_600_000;
 /// After this long without a root from the other owner, it is unknown whether the copies differ.
@@ -28,9 +28,9 @@ pub struct CopyState {
     pub differs_since_ms: Option<u64>,
     /// When the roots last differed.
     last_differed_ms: u64,
-    /// When differing roots were first seen again, after none for at least [`UNCOMPARED_AFTER_MS`].
-    /// Such a gap occurs while the other owner is down. `pairs_differing_for` measures a difference
-    /// from this time at the earliest, so that the downtime does not count.
+    /// When the last gap in the exchange of roots ended, for example because the other owner came
+    /// back up. A gap is at least [`UNCOMPARED_AFTER_MS`] without a differing root.
+    /// `pairs_differing_for` ignores the time before this, so that downtime does not count.
     exchange_resumed_ms: u64,
     /// When the last comparison ended.
     last_compared_ms: Option<u64>,

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The record holds the sender's status report. A node sends only its own report, and sends it
-//! directly to each peer. Reports are never relayed, so no other node can forge them.
+//! directly to each peer. Reports are never relayed, so one node cannot forge another's report.
 
 use foca::Header;
 use serde::{Deserialize, Serialize};
@@ -50,8 +50,8 @@ pub struct StatusReport {
     pub requests_per_s: u32,
     pub disk: DiskUsageReport,
     pub handoff: HandoffReport,
-    /// The durable positions of the node's journals. `None` until the node has verified that the
-    /// journals lost no durable writes.
+    /// How far each of the node's journals (write-ahead logs) has been synced to disk. `None` until
+    /// the node has verified that the journals lost no durable writes.
     pub durable_positions: Option<DurablePositions>,
     /// `None` until the node has first scanned its data.
     pub digests: Option<StateDigests>,

@@ -605,9 +605,9 @@ fn a_node_that_keeps_sending_does_not_stay_suspect() {
             .iter()
             .flat_map(|other| [(NodeId(1), *other), (*other, NodeId(1))])
             .collect();
-        // With some seeds, the links are restored just after one peer is declared dead, while the
-        // other peer is still suspect. By then `foca`, the SWIM library, has dropped the timer that
-        // ends the suspicion. `Membership::clear_overdue_suspicions` must end it instead.
+        // With some seeds, the outage ends when node 1 has declared one peer dead and still
+        // suspects the other. `foca`, the SWIM library, then drops the timer of that suspicion. The
+        // test checks that `Membership::clear_overdue_suspicions` ends the suspicion.
         let outage_ms = 1_000 + world.rng.next_u64() % 9_000;
         world.run(outage_ms);
         world.cut_links.clear();

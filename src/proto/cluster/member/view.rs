@@ -147,8 +147,8 @@ impl PeerState {
             && now_ms.saturating_sub(self.status_since_ms) < millis(FIRST_CONTACT_GRACE)
     }
 
-    /// Whether the peer's reports still arrive, even if the peer is marked down. This distinguishes
-    /// an unresponsive peer from a crashed peer, which sends nothing.
+    /// Whether the peer's reports still arrive. For a peer that is marked down, true means that it
+    /// is running but fails its probes. A crashed peer sends nothing.
     pub fn is_sending(&self, now_ms: u64) -> bool {
         let Some(reported_ms) = self.reported_at_ms else {
             return false;
@@ -163,8 +163,8 @@ impl PeerState {
     /// permanently lost.
     pub fn may_return(&self, now_ms: u64) -> Option<MayReturnReason> {
         // Measure the absence from the peer's last report or its last status change, whichever is
-        // later. The report's age alone could overstate the absence. A peer whose reports do not
-        // reach this node still counts as up while other nodes can reach it.
+        // later. The report's age alone could overstate the absence: a peer stays up while other
+        // nodes can reach it, even if its reports do not reach this node.
         let last_seen_ms = self.status_since_ms.max(self.reported_at_ms.unwrap_or(0));
         let ago_ms = now_ms.saturating_sub(last_seen_ms);
         match self.status {

@@ -16,13 +16,13 @@ use ringfort_base::id::{BucketId, PartitionId};
 /// Expiry times are rounded up to slots of this length, so that purges are batched. Also, extending
 /// an expiry within its slot needs no new row.
 const SLOT_SECONDS: u64 = 600;
-/// The bounds of the pause between two sweeps. Within them, the pause is half as long as the
-/// section has been busy.
+/// The minimum and maximum pause between two sweeps. Within these bounds, the pause is half the
+/// time for which the section has been busy.
 const PAUSE_MS_MIN: u64 = 10_000;
 const PAUSE_MS_MAX: u64 = 600_000;
-/// Every sweep rereads the rows that cannot be purged. To limit that work, the maximum pause is
-/// this value times the number of such rows, if that exceeds `PAUSE_MS_MAX`. A partition then
-/// rereads about 10 rows a second, and all 256 partitions about 2,560.
+/// Every sweep rereads the rows that cannot be purged. To limit that work, the maximum pause is at
+/// least this long per such row. At that pause, a partition rereads about 10 rows a second, and all
+/// 256 partitions about 2,560.
 const PAUSE_MS_PER_UNPURGED_ROW: u64 = 100;
 /// The maximum pause, however many rows are unpurged.
 const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;

@@ -5,8 +5,8 @@
 //! - Each node gets partitions in proportion to its weight.
 //! - As little data as possible moves.
 //!
-//! The algorithm first fills the leading three positions of all lists together, because most
-//! buckets have three replicas, which are the first three owners. It then fills the remaining
+//! Most buckets have three replicas, which are the first three owners in a list. So the algorithm
+//! first fills these three positions of all lists in one step. It then fills the remaining
 //! positions one at a time. All nodes compute the same lists, because the algorithm uses only
 //! integer arithmetic and a fixed iteration order.
 //!
@@ -34,8 +34,8 @@ const LEADING_POSITIONS: usize = 3;
 
 /// The cost of a move: assigning a partition to a node that did not own it.
 const MOVE_COST: u64 = 1;
-/// The cost of assigning a node more partitions than its share, which is set by its weight. One run
-/// of `fill_positions` makes fewer than 2^10 moves, so this cost exceeds that of all moves
+/// The cost of exceeding a node's share (the number of partitions that its weight entitles it to).
+/// One run of `fill_positions` makes fewer than 2^10 moves, so this cost exceeds that of all moves
 /// together. Balance thus takes priority over avoiding moves. The limits on owners per zone need no
 /// cost, because they are hard constraints.
 const OVER_SHARE_COST: u64 = 1 << 20;

@@ -40,9 +40,9 @@ pub struct Candidate {
 pub struct Layout {
     /// Rises with every change of owners or quorums.
     pub version: u64,
-    /// The version at which the last change of owners or quorums began. Committing a plan (new
-    /// owners for all partitions) begins such a change, for example. Unlike `version`, this field
-    /// stays the same when a transition advances to its next phase.
+    /// The version at which the last change of owners or quorums began. For example, it is set when
+    /// a plan (new owners for all partitions) is committed. Unlike `version`, this field stays the
+    /// same when a transition advances to its next phase.
     pub planned_version: u64,
     /// The nodes that may own partitions, according to the last committed plan.
     pub candidates: BTreeMap<NodeId, Candidate>,
@@ -111,7 +111,8 @@ pub(super) struct QuorumRule<'a> {
     /// The number of synced owners whose data, taken together, always includes every acked write.
     /// Normally N-W+1.
     pub(super) covering_size: usize,
-    /// The smallest read quorum size that any node may still use for this list.
+    /// The smallest read quorum size that any node may still use for this list, including a node
+    /// with an outdated layout.
     pub(super) min_read_size: usize,
 }
 
@@ -143,8 +144,8 @@ impl PreferenceList {
 
     pub(super) fn quorum_rule(&self, replication: BucketReplication) -> QuorumRule<'_> {
         if self.has_lost_owners {
-            // Some nodes may not know yet that lost owners were removed, and still use the old
-            // quorums. A quorum of all remaining owners intersects every old quorum.
+            // Require all remaining owners. Some nodes may not know yet that the lost owners were
+            // removed, and still use the old quorums. The new quorums must intersect all of those.
             let owner_count = self.owners.len();
             return QuorumRule {
                 owners: &self.owners,
@@ -295,9 +296,9 @@ impl Assignment {
         epoch < self.epoch && !Mutant::AcceptAStaleEpoch.is_on()
     }
 
-    /// Whether to withhold the ack for a write that has just become durable. `epoch` is the epoch
-    /// that the write carried. If the partition's epoch rose during the flush to disk, new owners
-    /// may already have copied the partition from this node and missed the write.
+    /// Whether to withhold the ack for a write that has just become durable, because the write's
+    /// `epoch` became stale during the flush to disk. New owners may have copied the partition from
+    /// this node during that flush, and so missed the write.
     pub fn is_too_late_to_ack(&self, epoch: u64) -> bool {
         self.is_stale_epoch(epoch) && !Mutant::AckAfterHandoff.is_on()
     }

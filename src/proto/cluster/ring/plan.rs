@@ -70,7 +70,7 @@ impl Plan {
         }
     }
 
-    /// Compares the plan with the owners that currently serve reads.
+    /// Returns the plan's effects, measured against the owners that currently serve reads.
     pub fn preview(
         &self,
         layout: &Layout,

@@ -15,8 +15,8 @@ use ringfort_base::id::NodeId;
 
 /// What a node must merge to become synced in one list of a partition.
 ///
-/// A merge counts only if `requirements` listed its source when the merge took place. An unlisted
-/// source may not have been synced yet. All merges stop counting when `target_list_id` or
+/// A merge counts only if its source was in `requirements` at the time of the merge, because any
+/// other source might not have been synced yet. All merges stop counting when `target_list_id` or
 /// `source_list_id` changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeSources {
@@ -70,15 +70,15 @@ impl MergeSources {
 
 impl Assignment {
     /// Returns what `node` must merge, with one entry for each list in which it is an unsynced
-    /// owner. The current list comes first. `node` can be one of its own sources, if it is synced
-    /// in the current list. It then counts as merged once it has adopted the epoch.
+    /// owner. The current list comes first. If `node` is synced in the current list, it can be its
+    /// own source for the next list. It then counts as merged once it has adopted the epoch.
     ///
     /// The required number of sources depends on the list:
     /// - For the current list, one synced owner is enough. That owner has all writes that were
     ///   acked before the list was introduced. Later writes need no copying, because each is
     ///   already on W of the list's owners when it is acked.
-    /// - For the next list, N-W+1 owners of the current list are needed. Each write that was acked
-    ///   before the transition is on W of the current owners, who stored it before they adopted the
+    /// - For the next list, N-W+1 owners of the current list are needed. W current owners stored
+    ///   each write that was acked before the transition, and did so before they adopted the
     ///   transition's epoch. Any N-W+1 owners include one of those W.
     pub fn sources(&self, node: NodeId, replications: &[BucketReplication]) -> Vec<MergeSources> {
         let is_unsynced_owner =
@@ -183,7 +183,8 @@ impl Assignment {
 
     /// Whether `source` sends a bucket's data to `receiver`. It does if `source` owns the bucket in
     /// the current list, and `receiver` owns it in either list. Skipping the other buckets is safe:
-    /// the receiver can gain one only through another transition, in which it merges again.
+    /// to become an owner of such a bucket, the receiver needs another transition, in which it
+    /// merges again.
     pub fn sends_bucket(
         &self,
         source: NodeId,
@@ -219,9 +220,10 @@ impl Assignment {
             .iter()
             .copied()
             .filter(|&replication| list.quorum_rule(replication).owners.contains(&node));
-        // For the current list, skip the buckets whose only owner is this node. They have no
-        // source, and need none, because they were created after the list became current. (An older
-        // bucket would have kept the list from becoming current until its only owner was synced.)
+        // For the current list, skip the buckets whose only owner is this node. Such a bucket has
+        // no source, but also no earlier writes to copy, because it is newer than the end of the
+        // last transition. Had it existed then, the transition would have waited for this node to
+        // become synced.
         let owned_buckets = owned_buckets
             .filter(|&replication| is_next_list || list.quorum_rule(replication).owners.len() > 1);
         let requirements = owned_buckets.map(|replication| {

@@ -54,9 +54,9 @@ pub enum LayoutChangeError {
 
 impl Layout {
     /// Commits a plan. A partition starts a transition only if its owners or quorum sizes change
-    /// for some bucket. A transition in progress can be altered until its next list serves reads:
-    /// the plan replaces the next list, or cancels the transition if it names the current owners.
-    /// An error leaves the layout unchanged.
+    /// for some bucket. If a transition is in progress, the plan replaces its next list. A plan
+    /// that names the current owners cancels the transition. Both are refused once the next list
+    /// serves reads. An error leaves the layout unchanged.
     pub fn commit_plan(
         &mut self,
         plan: Plan,
@@ -231,10 +231,10 @@ impl Layout {
     /// merged the data of its [refill sources](Assignment::refill_sources) and reported that it is
     /// synced.
     ///
-    /// Also raises the epochs of the node's partitions, so that writes in flight are refused. Such
-    /// a write may hold an ack from this node for a copy that is now lost. If the write reaches the
-    /// other owners only after the node has merged their data, nothing restores that copy. The
-    /// write would then succeed with too few copies.
+    /// Also raises the epochs of the node's partitions, so that writes in flight are refused. This
+    /// node may have acked such a write before losing it. The write may reach the other owners only
+    /// after this node has merged their data, so the refill would miss it. The write would still
+    /// count this node's ack, and succeed with too few copies.
     pub fn mark_lost(&mut self, node: NodeId) {
         self.version += 1;
         self.adopted_versions.remove(&node);
@@ -397,7 +397,8 @@ impl Assignment {
 
         if let Some(reads_since_version) = next.reads_since_version {
             // A node with an older layout still reads from the current list. Keep that list until
-            // enough of its owners have adopted the newer epoch to deny such a read its quorum.
+            // such a read cannot reach a quorum, because too many owners have adopted the newer
+            // epoch and refuse the read.
             if !replications.iter().all(|&replication| {
                 self.current
                     .is_unreadable(replication, |node| has_adopted(node, reads_since_version))
@@ -550,9 +551,10 @@ impl PreferenceList {
         !self.has_lost_owners && is_equivalent_at(self.since_version) && is_equivalent_at(version)
     }
 
-    /// Switches to `owners` without a transition. The leading owners, which some bucket uses, may
-    /// only change their order. The remaining owners may be replaced, and all count as synced. That
-    /// is safe because only a bucket created later can use them, and it has no earlier writes.
+    /// Switches to `owners` without a transition. The owners that some bucket uses (the first N)
+    /// may only change their order. The owners after them may be replaced, and are all marked as
+    /// synced. That is safe because only a bucket created later can use them, and a new bucket has
+    /// no earlier writes to copy.
     fn reorder(&mut self, owners: Vec<NodeId>, replications: &[BucketReplication]) {
         self.owners = owners;
         let used_owner_count = self.used_owner_count(replications);
@@ -631,7 +633,7 @@ impl PreferenceList {
     }
 
     /// Returns the list without `gone_nodes`, and without the owners that no bucket uses. If no
-    /// remaining owner is synced, all count as synced, for lack of a better source.
+    /// remaining owner is synced, all are marked as synced, because theirs is the only data left.
     fn without_gone_nodes(
         &self,
         gone_nodes: &BTreeSet<NodeId>,

@@ -1,5 +1,5 @@
-//! Records the pending release. An admin has checked that release to preview the update, but has
-//! not rolled it out yet. The record is stored with the admin
+//! Records the pending release: a release that an admin has checked (verified and previewed), but
+//! has not rolled out yet. The record is stored with the admin
 //! [`operations`](crate::control::operations).
 //!
 //! A pending release is not stored as a paused rollout, because the state holds only one rollout.
@@ -26,7 +26,7 @@ const NO_DIGEST: [u8; 32] = [0; 32];
 
 impl PendingRelease {
     /// The audit log text for the check of this release.
-    pub fn describe(&self) -> String {
+    pub fn check_audit_text(&self) -> String {
         format!(
             "checks release {}: {} bytes, SHA-256 {}",
             self.release,

@@ -1,7 +1,7 @@
 //! Encodes the token in the `Ringfort-Context` header. The token carries a causal context (the set
 //! of writes that a client has seen) from the client's read to its next write. The token is opaque
-//! and authenticated. A forged context could claim to have seen future writes, which would later be
-//! silently dropped as already replaced.
+//! and authenticated. Without authentication, a client could forge a context that covers future
+//! writes. Those writes would be silently dropped as already replaced.
 //!
 //! ```text
 //! base64url( [version = 1][postcard context][hmac: 16 bytes over the key and the bytes before] )

@@ -67,10 +67,10 @@ impl Field {
             if let (ItemContent::Total { sum, .. }, Some(total_start)) =
                 (&item.content, item.total_start())
             {
-                // If this write started the total, no other replica has seen it, so no reset is
-                // needed. But drop this write's `AddNote` items, which record its adds for
-                // deduplication. If a later edit in this patch starts a new total, it gets the same
-                // dot, and the old notes would seem to describe it.
+                // If this write started the total, no other replica has seen the total, so no reset
+                // is needed. Only drop the write's `AddNote` items, which record its adds for
+                // deduplication. A later edit in this patch may start a new total with the same
+                // dot, and the old notes would be mistaken for that total's.
                 if total_start == write.dot {
                     self.items.retain(|other| {
                         other.dot != write.dot
@@ -104,9 +104,9 @@ impl Field {
         self.children.retain(|_, child| !child.is_empty());
     }
 
-    /// Removes the items that the write has seen, in this field and its descendants. Totals are
-    /// removed whether seen or not, because `read_context` cannot tell how much of a total the
-    /// client has seen.
+    /// Removes the items that the client has seen, in this field and its descendants. Totals are
+    /// always removed, because a total sums many adds, and `read_context` cannot tell what the sum
+    /// was when the client read it.
     pub(super) fn clear(&mut self, write: &Write<'_>) {
         self.remove_items(write, |item| {
             item.total_start().is_some() || write.has_seen(item.dot)
@@ -202,8 +202,8 @@ impl Field {
 
         self.require_shape(Shape::Map, Fault::ParentNotAMap, write)?;
         let child = self.get_or_create_child(name.clone(), depth)?;
-        // Only the last field in the path can disappear. If it was its parent's only child, the
-        // parent remains as an empty map. So higher ancestors never disappear.
+        // An edit can remove only the last field in the path. Its parent remains, as an empty map
+        // if it has no other child. So only the parent needs the check below.
         let may_disappear = remaining_path.is_empty() && child.exists();
         child.edit_at_path(remaining_path, depth + 1, change, write)?;
         let has_disappeared = may_disappear && !child.exists();
@@ -338,9 +338,9 @@ impl Field {
     }
 
     /// Drops the oldest resets, to enforce `RESET_RETENTION_MS`, `RESETS_MAX` and
-    /// `REMOVED_NAMES_BYTES_MAX`. A total survives its removal if its actor added to it
-    /// concurrently. The reset of such a total is never dropped, because it cancels the removed
-    /// part of the sum.
+    /// `REMOVED_NAMES_BYTES_MAX`. A reset is never dropped while its total still exists. That
+    /// happens if an add was concurrent with the removal. The reset is then needed to subtract the
+    /// removed part of the sum.
     pub(super) fn drop_old_resets(&mut self, now: Stamp) {
         let mut reset_stamps = Vec::new();
         self.visit_items(&mut |item| {

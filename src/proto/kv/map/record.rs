@@ -2,9 +2,10 @@
 //! them, and renders them as JSON.
 //!
 //! A field is a list of *items*. Each item carries the *dot* (unique id) of the write that created
-//! it. Items are immutable: a write removes some items and adds others. A merge drops an item only
-//! if one replica has seen its dot but no longer holds the item. So a write wins over a concurrent
-//! removal, and a removal needs no tombstone (the dot store of Almeida, Shoker and Baquero 2018).
+//! it. Items are immutable: a write removes some items and adds others. If a replica has seen an
+//! item's dot but no longer holds the item, a merge treats the item as removed. So a removal needs
+//! no tombstone, and cannot affect a concurrent write, whose dot it has not seen. (This is the dot
+//! store of Almeida, Shoker and Baquero 2018.)
 //!
 //! A field's *base* is the last value that was assigned to it. A counter is a base integer plus one
 //! *total* for each actor (one process run of a node). A total is the sum of that actor's adds. A
@@ -36,13 +37,13 @@ pub(super) enum ItemContent {
     /// Marks an element as removed from a base list. `list_dot` identifies the write that assigned
     /// the list.
     RemovedElement { list_dot: Dot, element: String },
-    /// The sum of one actor's adds to a counter, starting with that actor's write
-    /// `first_write_number`. Only that actor updates the total.
+    /// The sum of one actor's adds to a counter. `first_write_number` is the dot counter of the
+    /// first of these adds. Only that actor updates the total.
     Total { first_write_number: u64, sum: i128 },
-    /// Marks a total as removed. `total_start` identifies the total by its first write. `sum` is
-    /// the total's value at the removal, and `last_write_number` its latest write at that time. If
-    /// the total's actor added to it concurrently, the total survives the merge. `sum` is then
-    /// subtracted, so that only the concurrent adds count.
+    /// Marks a total as removed. `total_start` identifies the total by its first write. `sum` and
+    /// `last_write_number` are the total's value and latest write at the time of the removal. If an
+    /// add was concurrent with the removal, the total survives the merge. `sum` is then subtracted,
+    /// so that only the concurrent adds count.
     Reset {
         total_start: Dot,
         last_write_number: u64,
@@ -318,9 +319,9 @@ impl Field {
 
     /// Builds the causal context (the set of seen writes) to return to a client. Takes from
     /// `full_context` only the actors that wrote a value or a set element in this field or its
-    /// descendants. Actors that wrote only totals are omitted, because a counter keeps the totals
-    /// of many former actors, which would make the context too long. Returns an empty context if
-    /// more than `CONTEXT_ACTORS_MAX` actors remain.
+    /// descendants. Actors that wrote only totals are omitted: a counter collects one total for
+    /// each process run, so they would make the context too long. Returns an empty context if more
+    /// than `CONTEXT_ACTORS_MAX` actors remain.
     pub(super) fn client_context(&self, full_context: &Context) -> Context {
         let mut context = Context::new();
         self.visit_items(&mut |item| {

@@ -7,8 +7,8 @@
 //! then exist as *copies* with different dots (write ids). A merge must reconcile the copies:
 //! - A counter stores only one *total* for each writer, not the individual adds. So each add with
 //!   an idempotency key also stores a *note*, [`ItemContent::AddNote`]. Several notes with the same
-//!   request id reveal copies of an add, and only one copy counts. Such notes are retained as long
-//!   as a total includes one of the copies.
+//!   request id reveal copies of an add, and only one copy counts. The notes of a duplicated add
+//!   are retained as long as a total includes any of its copies.
 //! - A value or a set element is the same in both copies. If either replica has removed one copy,
 //!   the other copy counts as removed too.
 
@@ -26,8 +26,8 @@ use ringfort_base::{checksum, time};
 /// The maximum number of notes in one record, not counting the notes of known duplicates. It
 /// exceeds the limit on idempotency keys, because one patch may add to many counters.
 const NOTES_MAX: usize = 4 * IDEMPOTENCY_KEYS_MAX;
-/// A margin for clock skew. The difference between the timestamps of two nodes may understate the
-/// real time between their writes by this much.
+/// A margin for clock skew. Two writes on different nodes may be this much further apart in real
+/// time than their timestamps suggest.
 const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Derives the request id that is stored in the notes.
@@ -50,8 +50,7 @@ pub(super) fn reconcile_marker(should_reconcile: bool) -> Context {
 }
 
 /// Returns each pair of dots that are copies of one request, as both `(a, b)` and `(b, a)`. Two
-/// attempts count as separate requests if more than the lifetime of an idempotency key lies between
-/// them.
+/// attempts are not copies if their idempotency key may have expired between them.
 pub(super) fn copy_pairs(dedup_records: &[DedupRecord]) -> Vec<(Dot, Dot)> {
     let stamp_distance_max = (time::millis(IDEMPOTENCY_KEY_TTL) - CLOCK_SKEW_MS) << 16;
     let mut attempts_by_request = BTreeMap::<_, Vec<&DedupRecord>>::new();
@@ -166,8 +165,8 @@ impl Field {
     }
 
     /// The amount by which the totals overcount because of duplicated adds. Normally one copy of an
-    /// add counts, and the others are excess. But if one copy has been removed, the add itself
-    /// counts as removed, so all remaining copies are excess.
+    /// add counts, and the others are excess. But if a removal of the counter has cancelled one
+    /// copy, the add must not count at all, so every remaining copy is excess.
     pub(super) fn excess_from_retries(&self) -> i128 {
         let mut excess = 0;
         for notes in self.repeated_adds().values() {
@@ -189,9 +188,9 @@ impl Field {
         excess
     }
 
-    /// Returns the first id from `request_id` upwards that no note uses. A new request can derive
-    /// the same id as an old one, by reusing its expired idempotency key with the same body. If the
-    /// old request's notes still exist, the new request would wrongly count as a copy.
+    /// Returns the first id from `request_id` upwards that no note uses. A new request gets an old
+    /// request's id if it has the same body and reuses the expired idempotency key. If the old
+    /// request's notes still exist, the new request would wrongly count as a copy.
     pub(super) fn unused_request_id(&self, mut request_id: u64) -> u64 {
         while self
             .items

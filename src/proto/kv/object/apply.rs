@@ -174,9 +174,9 @@ fn choose_stamp(old: &Object, update: &Update, new_version: NewVersion) -> Stamp
 /// Reissues ("remints") the `lww` write `update` as a new version with a new dot. The new timestamp
 /// exceeds both `stamp_to_beat` and the timestamp of the stored version.
 ///
-/// Another write may have replaced the first version of `update` in `old`. The reissued version
-/// then overwrites that other write. This is correct because `update` has not been acknowledged
-/// yet: the two writes are concurrent, so either may win.
+/// `old` may hold another write that has replaced the first version of `update`. The reissued
+/// version then overwrites that other write. This is correct because `update` has not been
+/// acknowledged yet: the two writes are concurrent, so either may win.
 pub fn remint(
     old: &Object,
     update: &Update,
@@ -217,8 +217,8 @@ pub fn remint(
 /// that the operation got when it was applied.
 /// - An operation with an idempotency key must not be reminted. It may have been acknowledged long
 ///   ago, and a remint could then overwrite a write that followed the acknowledgement.
-/// - Any other duplicate is a write that was forwarded twice, and is only seconds old. It counts as
-///   unacknowledged as long as `old` still holds its value.
+/// - Any other duplicate is a write that was forwarded twice, and is only seconds old. It may be
+///   reminted if `old` still holds its value, which shows that no write has replaced it here.
 pub fn may_remint_duplicate(old: &Object, update: &Update, first_dot: Dot) -> bool {
     !update.has_idempotency_key && old.has_sibling(first_dot)
 }
@@ -343,9 +343,9 @@ pub fn new_sibling(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibl
 }
 
 /// The context to return to the writer, for use in its next write. If the writer has seen every
-/// sibling, this is `full_context`. Otherwise it is the version vector of `read_context` plus the
-/// dots of the seen siblings, including the new one. The unseen siblings are left out, so that the
-/// next write does not replace them.
+/// sibling, this is `full_context`. Otherwise the context must not cover the unseen siblings, or
+/// the next write would replace them. It then consists of the version vector of `read_context`, the
+/// dots of the seen siblings, and the new `dot`.
 fn context_for_client(
     siblings: &[Sibling],
     full_context: &Context,

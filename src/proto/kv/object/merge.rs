@@ -89,8 +89,8 @@ fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
     // `side` may hold one copy but have dropped another, for one of two reasons:
     // - An earlier merge dropped the copy as a duplicate. `side` then has a deduplication record
     //   for the dropped copy, and the value is not replaced.
-    // - A client read the copy on a different replica and overwrote it. `side` then has a record
-    //   only for another copy, and all copies count as replaced.
+    // - A client read the dropped copy on a different replica and overwrote it. `side` then has a
+    //   record for another copy but not for the dropped one. All copies count as replaced.
     let is_replaced_elsewhere =
         |dot: &&Dot| is_dropped(dot) && !has_dedup_record(dot) && dots.iter().any(has_dedup_record);
     if holds_a_copy {
@@ -151,9 +151,9 @@ pub(super) fn has_random_id(record: &DedupRecord) -> bool {
     record.client_context.is_none()
 }
 
-/// Keeps only the latest `limit` operations among those that `is_selected` matches. The records of
-/// all copies of an operation are dropped together. `is_replaced` relies on this: if one copy has a
-/// record and another has none, it concludes that a client overwrote the value.
+/// Among the records that `is_selected` matches, keeps only those of the latest `limit` operations.
+/// All records of one operation are dropped together. If one copy lost its record while another
+/// kept it, `is_replaced` would wrongly conclude that a client overwrote the value.
 pub(super) fn retain_latest(
     dedup_records: &mut Vec<DedupRecord>,
     is_selected: fn(&DedupRecord) -> bool,

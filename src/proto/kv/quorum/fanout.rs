@@ -8,8 +8,8 @@ use ringfort_base::limits::PEERS_MAX;
 
 /// The average time between sampled reads on a busy node, which gives 500 samples a second.
 const SAMPLE_INTERVAL_MS: u64 = 2;
-/// Time is divided into windows of this length. Only the first reads of each window are sampled.
-/// They are close together in time, so their messages can be batched.
+/// Time is divided into windows of this length, and a busy node samples the first reads of each
+/// window. The sampled reads thus come in bursts, so their messages can be batched.
 const SAMPLE_WINDOW_MS: u64 = 40;
 /// After an idle period, this many consecutive reads may contact all owners.
 const BURST_READS_MAX: u64 = 100;

@@ -11,9 +11,9 @@
 //! A value is settled when W owners hold it, just like an acknowledged write. Every later read
 //! reaches at least one holder, so a value that was read once cannot vanish.
 //!
-//! While the key moves, the old and the new owners each have a quorum rule, and W of each must hold
-//! the value. A new owner that copies the key then reaches a holder too. It counts towards R only
-//! after it has finished copying the key's partition.
+//! While the key moves to new owners, the old and the new owners each have a quorum rule. W owners
+//! of each group must hold the value. So a new owner that copies the partition from the old owners
+//! finds the value too. A new owner counts towards R only after it has finished that copy.
 //!
 //! If R is less than W, a value counts as settled with only R holders. That keeps reads cheap, but
 //! an unacknowledged value may then vanish after it was read.
@@ -142,7 +142,7 @@ pub struct Read {
     owners: Vec<Owner>,
     /// If set, the read fails unless this owner responds.
     required_owner: Option<NodeId>,
-    /// How many owners have been sent a request. They are the first entries of `owners`.
+    /// How many owners, from the start of `owners`, have been sent a request. `usize::MAX` for all.
     contacted_owner_count: usize,
     /// The result of merging all objects received so far.
     merged_object: Option<Arc<Object>>,

@@ -5,9 +5,9 @@
 //!
 //! In a last-write-wins (`lww`) bucket, each owner reports which version won its merge. The new
 //! write may lose to an earlier, acknowledged write whose timestamp came from a clock that was
-//! ahead. The client must not get `ok` in that state. So the coordinator waits for a quorum of
-//! reports, and then *remints* the write: it creates a new version with a timestamp above all
-//! reported ones.
+//! ahead. The client must not get `ok` for a write that has lost in this way. So the coordinator
+//! (this node) waits for a quorum of reports, and then *remints* the write: it creates a new
+//! version with a timestamp above all reported ones.
 //!
 //! One remint is enough, however many clients write the key. Every earlier acknowledged write is on
 //! at least one owner of that quorum, so the reminted version beats it. Any version that beats the
@@ -39,7 +39,8 @@ mod tests;
 const HINT_AFTER_MS: u64 = 1_000;
 /// How long to wait for an owner while the client is still waiting. If an owner's cluster
 /// configuration is older than the coordinator's, the owner delays the write until the Raft leader
-/// sends the newer configuration. So this time must be longer than a leader election.
+/// sends the newer configuration. A leader may have to be elected first, so this time must be
+/// longer than an election.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
 /// A quorum read that runs before an `lww` write if several owners may apply that write. This is
@@ -49,11 +50,11 @@ pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 /// another copy is delayed. The delayed copy must not replace writes that follow the
 /// acknowledgement.
 ///
-/// So an owner creates a copy only if this read found no other copy. A quorum read sees every write
-/// that was acknowledged before the read began. Hence any acknowledgement comes after
-/// `started_at_ms`, and so does every write that follows the acknowledgement. The new copy
-/// therefore takes `started_at_ms` as its timestamp, raised just enough to beat the version that
-/// the read found. The copy is never reminted.
+/// So an owner creates a copy only if this read found no other copy. The read would have found any
+/// copy that was acknowledged before `started_at_ms`. Hence the writes that follow the
+/// acknowledgement all come after that time. To lose to them, the new copy takes `started_at_ms` as
+/// its timestamp, raised just enough to beat the version that the read found. The copy is never
+/// reminted.
 #[derive(Debug, Clone, Copy)]
 pub struct PreWriteRead {
     /// When the read began, by the wall clock that the cluster's nodes share.
@@ -240,8 +241,7 @@ impl Write {
                         self.stamp_to_beat = self.stamp_to_beat.max(Some(stamp));
                         self.superseding_owners.push(sender);
                     }
-                    // The response belongs to a message that was sent before the write was
-                    // reminted.
+                    // The reported version is older than this write, so keep waiting for the owner.
                     OwnerState::Behind => return,
                 }
                 self.pending_owners
@@ -271,8 +271,7 @@ impl Write {
         // The response counts as an acknowledgement if the owner's winner is a later write. That is
         // certain in two cases:
         // - This node created the winner after this write.
-        // - The winner beats this write even after a remint. No earlier acknowledged write can
-        //   do that.
+        // - This write was reminted and still loses. Only a concurrent write can beat it then.
         let is_later_local_write =
             winner_dot.actor == dot.actor && winner_dot.counter > dot.counter;
         let is_later_write =
@@ -371,7 +370,7 @@ impl Write {
     /// Restarts under the rules of a newer epoch, and discards the other owners' acknowledgements.
     /// The epoch may have changed because one of those owners lost its disk, and so lost the write.
     ///
-    /// `object` must be the current local object. An object from an earlier epoch may contain
+    /// `object` must be the current local object. An object from an earlier epoch could bring back
     /// deleted values whose tombstones have since been purged (`proto::cluster::purge`).
     pub fn restart(&mut self, rules: Vec<Quorum>, object: Arc<Object>, now_ms: u64) {
         if self.has_responded {

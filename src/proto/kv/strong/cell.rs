@@ -67,8 +67,8 @@ pub struct CellState {
     /// Deduplication records, oldest first. There is one for the last proposal of each recent
     /// proposer, and one for each recent operation with an idempotency key.
     pub dedup_records: Vec<DedupRecord>,
-    /// Deduplication records up to this timestamp may have been dropped. So for a proposal that
-    /// old, a missing record does not prove that it had no effect.
+    /// Deduplication records up to this timestamp may have been dropped. So a proposal with a
+    /// timestamp up to this one may have taken effect even if it has no record.
     pub dedup_dropped_through: Stamp,
     pub outbox: Outbox,
 }
@@ -194,9 +194,10 @@ fn single_dot_context(dot: Dot) -> Context {
     context
 }
 
-/// Merges two owners' cells. The result may pair an accepted state with a higher promise from the
-/// other cell. This is safe, because the state keeps the ballot under which it was proposed. Paxos
-/// allows any later proposer to adopt such a state.
+/// Merges two owners' cells. Takes the higher promised ballot, and the state with the higher
+/// accepted ballot. The two may come from different cells. This is safe, because the state keeps
+/// the ballot under which it was proposed, and Paxos allows any later proposer to adopt such a
+/// state.
 pub fn merge(a: &Object, b: &Object) -> Object {
     let (promised_a, accepted_a) = ballots(Some(a));
     let (promised_b, accepted_b) = ballots(Some(b));
@@ -219,8 +220,8 @@ pub fn merge(a: &Object, b: &Object) -> Object {
 /// must exceed.
 ///
 /// `highest_purged_stamp` is the highest timestamp of any cell that was purged from the partition.
-/// It acts as a promise: `ballot` must exceed it. Another owner may still hold a copy of a purged
-/// cell, and that copy would win over a lower ballot.
+/// `ballot` must exceed it, as if it were a promised ballot. The reason is that another owner may
+/// still hold a copy of a purged cell, which would win a merge against a lower ballot.
 pub fn promise(
     stored_cell: Option<&Object>,
     ballot: Ballot,

@@ -3,9 +3,9 @@
 //! (`docs/internals/adr/0040-queues-and-outboxes.md`).
 //!
 //! The outbox is part of the key's *cell*, the state that the replicas agree on through Paxos.
-//! Logging a version directly would be unsafe. If a replica logged it on accepting it, sinks could
-//! deliver writes that Paxos never chooses. If the version were logged only after Paxos chose it, a
-//! crash in between would lose the log entry.
+//! Without the outbox, there would be no safe moment to log a version. Logging it in the accept
+//! phase could deliver a write that Paxos never chooses. Logging it only after Paxos has chosen it
+//! would lose the log entry if the node crashed in between.
 //!
 //! 1. A write appends its version to the outbox, if the proposer knows of a sink on the bucket.
 //! 2. When Paxos has chosen the write, the writing node answers the client, logs the version, and
@@ -87,8 +87,8 @@ impl Outbox {
         })
     }
 
-    /// Whether the outbox has reached its limit on versions or bytes. Until then, the cell can take
-    /// one more version of any size and still fit into one journal record.
+    /// Whether the outbox has reached its limit on versions or bytes. If it has not, the cell can
+    /// take one more version of any size and still fit into one record of the write-ahead log.
     pub(crate) fn is_full(&self) -> bool {
         let total_bytes: usize = self
             .0

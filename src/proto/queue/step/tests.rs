@@ -414,9 +414,9 @@ fn clock_disagreement_neither_expires_a_job_nor_ends_its_lease() {
         },
     );
 
-    // The clocks disagree by a year. In the first case the wrong clock is behind, so the job has
-    // not expired by either clock and may start. In the second case the wrong clock is ahead and
-    // shows the job as expired, so the job must not start.
+    // The clocks disagree by a year. In the first case the wrong clock is behind, so neither clock
+    // shows the job as expired, and the job may start. In the second case the wrong clock is ahead
+    // and shows the job as expired, so the job must not start.
     for (now_ms, should_start) in [(0, true), (YEAR_MS, false)] {
         let mut row = initial_row.clone();
         row.advance_to_cluster_time(ClusterTime {

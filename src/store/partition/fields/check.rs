@@ -23,10 +23,10 @@ const SUSPECT_KEYS_MAX: usize = 64;
 /// Checks the objects of one page of the scrub.
 pub(in crate::partition) struct RowCheck<'a> {
     field_indexes: &'a FieldIndexes,
-    /// The indexes that are built in this partition.
+    /// The indexes whose build has completed for this partition.
     indexes: Vec<index::Index>,
     suspect_keys: Vec<IndexKey>,
-    has_failed: bool,
+    has_read_error: bool,
 }
 
 impl FieldIndexes {
@@ -35,7 +35,7 @@ impl FieldIndexes {
             field_indexes: self,
             indexes: self.indexes_built_in(partition),
             suspect_keys: Vec::new(),
-            has_failed: false,
+            has_read_error: false,
         }
     }
 
@@ -61,8 +61,11 @@ impl FieldIndexes {
         };
 
         let index_id = index.id();
-        for position in index.positions(key.user_key(), &object) {
-            if tree.get_shared(&row_key(index_id, &position))?.is_none() {
+        for row_sort_key in index.positions(key.user_key(), &object) {
+            if tree
+                .get_shared(&row_key(index_id, &row_sort_key))?
+                .is_none()
+            {
                 return Ok(false);
             }
         }
@@ -77,7 +80,7 @@ impl RowCheck<'_> {
             .iter()
             .filter(|index| index.bucket == key.bucket())
         {
-            if self.has_failed || self.suspect_keys.len() >= SUSPECT_KEYS_MAX {
+            if self.has_read_error || self.suspect_keys.len() >= SUSPECT_KEYS_MAX {
                 return;
             }
 
@@ -86,7 +89,7 @@ impl RowCheck<'_> {
                 Ok(false) => self.suspect_keys.push(key.clone()),
                 Err(error) => {
                     self.field_indexes.report_damage(&error);
-                    self.has_failed = true;
+                    self.has_read_error = true;
                 }
             }
         }
@@ -94,7 +97,7 @@ impl RowCheck<'_> {
 
     /// Passes the suspect keys to the indexer. Returns whether the indexer must be woken.
     pub fn finish(self) -> bool {
-        let has_work = self.has_failed || !self.suspect_keys.is_empty();
+        let has_work = self.has_read_error || !self.suspect_keys.is_empty();
         self.field_indexes
             .keys_to_recheck
             .lock()

@@ -286,7 +286,7 @@ impl<I: Index> Shared<I> {
         let newly_damaged: Vec<_> = page
             .damaged_keys
             .iter()
-            .filter(|key| !self.gaps.contains(key))
+            .filter(|key| !self.lost_key_ranges.contains(key))
             .cloned()
             .collect();
         if !newly_damaged.is_empty() {
@@ -299,7 +299,7 @@ impl<I: Index> Shared<I> {
             self.summaries.end_page(
                 &mut self.summaries.writer.lock(),
                 page,
-                &self.gaps,
+                &self.lost_key_ranges,
                 bucket_exists,
             )?,
             bytes_read,
@@ -313,10 +313,10 @@ impl<I: Index> Shared<I> {
         disk: &Arc<D>,
     ) -> Result<(), IndexError> {
         self.summaries.writer.lock().scrub_scan = None;
-        self.gaps
+        self.lost_key_ranges
             .mark_unverifiable(self.summaries.partitions_without_summary())?;
 
-        for partition in self.gaps.unverified_partitions().iter() {
+        for partition in self.lost_key_ranges.unverified_partitions().iter() {
             loop {
                 let (outcome, _) = self.scrub_page(disk, partition, &|_| true, &mut |_, _| ())?;
                 if outcome != ScrubOutcome::Unfinished {

@@ -16,7 +16,7 @@ fn a_delayed_copy_does_not_resurrect_purged_values_of_a_rewritten_key() {
         ..delayed_copy.clone()
     };
     assert_written(store.merge(&key, &tombstone, Kind::Siblings, 0));
-    assert!(store.agree_to_purge_floor(key.partition(), 1));
+    assert!(store.raise_purge_floor_tentatively(key.partition(), 1));
     remove(&store, &key);
     put(&store, "a", "new").wait_durable_blocking().unwrap();
     for should_restart in [false, true] {
@@ -49,7 +49,7 @@ fn a_copy_read_below_the_purge_floor_is_rejected_for_an_absent_key() {
     let store = fixture.open(MemoryIndex::default(), true);
     let partition = index_key("a").partition();
     put(&store, "a", "here").wait_durable_blocking().unwrap();
-    assert!(store.agree_to_purge_floor(partition, 3));
+    assert!(store.raise_purge_floor_tentatively(partition, 3));
     assert!(!store.raise_purge_floor(partition, 2));
     assert!(store.purge_floor(partition) == 3);
     let other_key = (0..)

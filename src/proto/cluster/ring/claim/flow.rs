@@ -119,8 +119,8 @@ impl FlowNetwork {
     }
 
     /// Returns a cheapest path from the source to the sink that has remaining capacity. After
-    /// `update_potentials`, these are the paths whose edges all have a reduced cost of 0. The edges
-    /// are in reverse order, starting at the sink.
+    /// `update_potentials`, a path is cheapest if all its edges have a reduced cost of 0. The edges
+    /// are returned in reverse order, starting at the sink.
     fn shortest_path(&self, source: usize, sink: usize, potentials: &[i64]) -> Option<Vec<usize>> {
         let mut incoming_edges = vec![None; self.outgoing_edges.len()];
         let mut stack = vec![source];

@@ -63,10 +63,11 @@ impl Shares {
 
     /// Returns how many more owners each zone may add to `owners` in a list of length `list_len`.
     ///
-    /// Only the maximums from `zone_bounds` need enforcing. If positions are filled one at a time,
-    /// the maximum rises only after every zone has reached it or run out of nodes. So each zone
-    /// meets its minimum. The same holds if three positions are filled at once from two zones:
-    /// neither zone may have more than two owners, so each gets at least one.
+    /// This enforces only the maximums from `zone_bounds`, because the minimums follow from them.
+    /// When the list grows by one position, the maximum rises only if every zone has reached the
+    /// old maximum or run out of nodes. The old maximum is the new minimum, so every zone meets it.
+    /// When three positions are filled at once from two zones, the maximum is two, so each zone
+    /// gets at least one.
     pub(super) fn capacity_by_zone(&self, list_len: usize, owners: &[usize]) -> Vec<usize> {
         let owners_in_zone = |zone| {
             owners

@@ -64,10 +64,12 @@ struct Node {
     /// The newest control state that the node has adopted, as an index into `World::control_log`.
     log_index: usize,
     stored_writes: WritesByBucket,
-    /// The sources (other owners) whose data this node has merged. The key is a pair of owner list
-    /// ids: the list in which this node is to become synced, and the list that the sources are in.
+    /// The other owners whose data this node has merged, keyed by (target list id, source list id).
+    /// A partition has two lists of owners during a transition. A node catches up for the target
+    /// list by copying from owners in the source list.
     merged_sources: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
-    /// The ids of the owner lists in which the node is synced, that is, holds all acked writes.
+    /// The ids of the owner lists for which the node has caught up (is *synced*): it holds all
+    /// acked writes.
     synced_list_ids: BTreeSet<u64>,
     /// Whether the node has lost its data and is copying it back (a refill). It answers no request
     /// during the refill.
@@ -307,7 +309,7 @@ impl World {
         }
     }
 
-    fn sources(&self, node: NodeId) -> Vec<MergeSources> {
+    fn source_sets(&self, node: NodeId) -> Vec<MergeSources> {
         let control = &self.control_log[self.nodes[&node].log_index];
         control.assignment().sources(node, &control.buckets)
     }
@@ -320,25 +322,26 @@ impl World {
         }
         let log_index = self.nodes[&node].log_index;
         let is_refilling = self.nodes[&node].is_refilling;
-        let sources = if is_refilling {
+        let source_sets = if is_refilling {
             let control = &self.control_log[log_index];
             vec![control.assignment().refill_sources(node, &control.buckets)]
         } else {
-            self.sources(node)
+            self.source_sets(node)
         };
-        let Some(index) = usize::from(list_pick).checked_rem(sources.len()) else {
+        let Some(index) = usize::from(list_pick).checked_rem(source_sets.len()) else {
             return;
         };
-        let sources = &sources[index];
-        let source_nodes = sources.nodes();
+        let source_set = &source_sets[index];
+        let source_nodes = source_set.nodes();
         if let Some(index) = usize::from(source_pick).checked_rem(source_nodes.len())
             && self.try_accept(source_nodes[index], log_index)
         {
             let source = source_nodes[index];
             let stored_writes = self.nodes[&source_nodes[index]].stored_writes.clone();
             let source_control = self.control_log[self.nodes[&source].log_index].clone();
-            // A source does not send a bucket that is missing from its own control state. That is
-            // safe, because other nodes also hold all of the source's data for such a bucket.
+            // A source skips the buckets that its control state does not contain yet. That is safe:
+            // it cannot have acked a write to such a bucket, because accepting a write makes a node
+            // adopt the coordinator's control state.
             let replication_of =
                 |bucket_index: usize| source_control.buckets.get(bucket_index).copied();
             let is_sent = |bucket_index: usize| {
@@ -350,7 +353,7 @@ impl World {
             };
             let node = self.nodes.get_mut(&node).unwrap();
             node.merged_sources
-                .entry((sources.target_list_id, sources.source_list_id))
+                .entry((source_set.target_list_id, source_set.source_list_id))
                 .or_default()
                 .insert(source);
             for (bucket_index, writes) in stored_writes
@@ -365,17 +368,15 @@ impl World {
         }
         let mut merged_sources = self.nodes[&node]
             .merged_sources
-            .get(&(sources.target_list_id, sources.source_list_id))
+            .get(&(source_set.target_list_id, source_set.source_list_id))
             .cloned()
             .unwrap_or_default();
         if !is_refilling {
             merged_sources.insert(node);
         }
-        // Also end a refill once all other owners are merged, like an operator who accepts data
-        // loss. Without this, a bucket with W = 1 would block the refill forever, because the wiped
-        // node might have held the only copy of an acked write. In this test no write is lost.
-        // `maybe_wipe` never wipes an owner of such a bucket, so the bucket must be newer than the
-        // wipe.
+        // Also end a refill once all other owners are merged, because no further source exists.
+        // This loses no acked write: `maybe_wipe` wipes a node only if the other owners hold them
+        // all.
         let ControlState { layout, buckets } = &self.control_log[log_index];
         let mut all_owners = buckets.iter().flat_map(|replication| {
             layout
@@ -386,13 +387,13 @@ impl World {
         });
         let is_loss_accepted = is_refilling
             && all_owners.all(|other| *other == node || merged_sources.contains(other));
-        if is_loss_accepted || sources.is_satisfied_by(&merged_sources) {
+        if is_loss_accepted || source_set.is_satisfied_by(&merged_sources) {
             let node = self.nodes.get_mut(&node).unwrap();
             if is_refilling {
                 node.is_refilling = false;
                 node.merged_sources.clear();
             } else {
-                node.synced_list_ids.insert(sources.target_list_id);
+                node.synced_list_ids.insert(source_set.target_list_id);
             }
         }
     }
@@ -590,20 +591,20 @@ impl World {
 
     fn accept_loss(&mut self) {
         let gone_nodes = self.gone_nodes.clone();
-        let mut forced_partitions = Vec::new();
+        let mut partitions_with_loss = Vec::new();
         self.apply_command(|control| {
-            forced_partitions = control.layout.accept_loss(&gone_nodes, &control.buckets)
+            partitions_with_loss = control.layout.accept_loss(&gone_nodes, &control.buckets)
         });
-        if !forced_partitions.contains(&PARTITION) {
+        if !partitions_with_loss.contains(&PARTITION) {
             return;
         }
-        // Acks from the gone nodes no longer count for writes in flight.
+        // Acks from `gone_nodes` no longer count for writes in flight.
         for write in &mut self.writes {
             write.responders.retain(|node| !gone_nodes.contains(node));
         }
         if self.newest_state().assignment().next.is_none() {
-            // The transition has ended, so only the old owners were blocking it. No acked write was
-            // lost.
+            // Accepting the loss completed the transition, which was only waiting for former owners
+            // that are gone. The new owners hold every acked write.
             return;
         }
         let mut surviving_writes = BTreeSet::new();

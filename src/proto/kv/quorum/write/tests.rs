@@ -206,8 +206,8 @@ fn an_owner_in_a_newer_epoch_gets_a_hint_unless_the_write_is_resent() {
     write.handle(NodeId(1), ACK, 2);
     write.handle(NodeId(2), ACK, 2);
     assert_eq!(drain_effects(&mut write), [hint_for(3), ok_answer(&[1, 2])]);
-    // For this write, the new rules arrive after the client's answer, so nothing is resent. For the
-    // second write below, they arrive before the answer, so it is resent to owner 3.
+    // The new rules arrive after the client was answered, so nothing is resent. In the second case
+    // below, they arrive before the answer, so the write is resent to owner 3.
     write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(drain_effects(&mut write), []);
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);

@@ -73,7 +73,7 @@ fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
         .unwrap();
     layout.accept_loss(&gone_nodes, &default_buckets);
     // The bucket's three next owners become its current owners. After an accepted loss, every
-    // quorum needs all three, because an acked write may be on any two of them.
+    // quorum needs all three, because none of them is known to hold every acked write.
     assert_eq!(
         (
             phase(&layout),
