@@ -15,7 +15,7 @@ use crate::support::api::{ask, get, three_vote};
 use crate::support::cluster::Cluster;
 use crate::support::manual::code_blocks;
 use crate::support::tasks::{RARELY, bound, order, rounds, rows};
-use crate::support::{self, Node, TIMEOUT, assert_speed, call, eventually};
+use crate::support::{self, Node, TIMEOUT, assert_speed, call, eventually, timing};
 
 /// The vendor's program, played by the test.
 struct Program(TcpListener);
@@ -183,10 +183,7 @@ async fn a_program_that_fails_hangs_or_answers_late_gets_each_fence_once() {
         Signal::TERM,
     )
     .unwrap();
-    assert_eq!(
-        node.wait_until(Instant::now() + Duration::from_secs(1)),
-        None
-    );
+    timing::until("the stop has begun", async || !node.is_ready().await).await;
     called.answer(200, &"€".repeat(9000)).await;
     node.wait();
     let node = Node::start(&node.data).await;
