@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use ringfort::api::endpoint::is_empty_key_path;
+use ringfort::api::endpoint::is_empty_wildcard_route;
 use ringfort::api::routes::{openapi_document, route_set};
 use ringfort::base::id::NodeId;
 use ringfort::observe::crash::{CrashId, Kind, Report};
@@ -204,7 +204,7 @@ fn every_route_is_described_in_full() {
     for route in route_set()
         .routes
         .iter()
-        .filter(|route| !is_empty_key_path(route.path))
+        .filter(|route| !is_empty_wildcard_route(route.path))
     {
         let name = format!("{} {}", route.method, route.path);
         let path = route.path.replace("{*", "{");

@@ -645,7 +645,7 @@ async fn what_the_node_says_of_itself_is_so() {
     let served = routes::route_set()
         .routes
         .iter()
-        .filter(|route| !endpoint::is_empty_key_path(route.path));
+        .filter(|route| !endpoint::is_empty_wildcard_route(route.path));
     let served: BTreeSet<_> = served
         .map(|route| format!("{} {}", route.method, route.path.replace("{*", "{")))
         .collect();
