@@ -163,7 +163,9 @@ fn follow_log(
         .get("last-event-id")
         .map(|id| {
             let key = id.to_str().ok().and_then(LineKey::parse);
-            key.ok_or_else(|| out_of_range("Last-Event-ID: give the id of a line of this stream"))
+            key.ok_or_else(|| {
+                Problem::bad_parameter("Last-Event-ID: give the id of a line of this stream")
+            })
         })
         .transpose()?;
 
