@@ -18,6 +18,7 @@ use futures_util::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
 
+use crate::path::APP_PREFIX;
 use crate::problem::Problem;
 use crate::route::Route;
 use ringfort_apps::served::MayHaveWritten;
@@ -88,8 +89,11 @@ pub async fn acquire_slot(
         .map(|share| share.take(Pool::Requests, 1))
         .transpose()?;
 
+    // A handler of the app can write in a `GET` too.
+    let may_write =
+        route.method != "GET" || route.path == "/app" || route.path.starts_with(APP_PREFIX);
     if let Some(share) = &share
-        && route.method != "GET"
+        && may_write
     {
         // Refuse a write if the caller's unread responses already exceed its share of memory.
         // (Taking zero bytes fails only in that case.) A later refusal is impossible: once a write

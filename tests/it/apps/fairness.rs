@@ -417,3 +417,27 @@ async fn an_id_that_waits_for_its_digest_survives_a_crash() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn unread_responses_of_a_get_that_writes_stay_within_the_share() {
+    let code = r#"export default { async fetch(request, ctx) {
+      await ctx.put("readings", "last", "");
+      return new Response(new Uint8Array(2e6));
+    } };"#;
+    let (vendor, node, _owner) = start_app(SETUP, code).await;
+    let device = vendor.device(&node.url().await, "slow");
+
+    let mut unread = Vec::new();
+    for _ in 0..40 {
+        let response = device.send(
+            hyper::Method::GET,
+            "/app/",
+            &[],
+            ringfort::net::client::full_body(""),
+        );
+        unread.push(response.await.unwrap());
+    }
+
+    assert_eq!(unread[0].head.status, 200);
+    assert_eq!(unread[39].head.status, 429);
+}
