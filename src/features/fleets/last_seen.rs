@@ -44,6 +44,7 @@ pub const SEARCH_RESULTS_MAX: usize = 500;
 const ROWS_PER_LOCK_HOLD: usize = 1024;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
+const STALE_STATE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The limit on the average number of rows saved per second. A large table is therefore saved less
 /// often: about once an hour for a million devices.
 const SAVED_ROWS_PER_S_MAX: u64 = 300;
@@ -383,6 +384,14 @@ impl LastSeen {
     /// that is already missing when the wait begins does not count as removed, because the copy may
     /// simply be out of date after a restart.
     async fn wait_for_fleet_removal(&self) {
+        // A save keeps the rows of a removed fleet while the control state is stale.
+        while self.failed_saves.load(Ordering::Relaxed) == 0 && self.has_removed_fleet() {
+            tokio::time::sleep(STALE_STATE_POLL_INTERVAL).await;
+            if self.control.contact_age_if_stale().is_none() {
+                return;
+            }
+        }
+
         let mut control_changes = self.control.watch_index();
         loop {
             let previous_fleet_keys = self.fleet_keys(None);
@@ -456,7 +465,7 @@ impl LastSeen {
     }
 
     /// Returns the fleet's current key if a repair of the Raft log has made `saved_key` obsolete. A
-    /// key contains the fleet's generation, which counts how often the fleet was removed. If a
+    /// key contains the fleet's generation, the number of fleets removed before it. If a
     /// repair loses the log entry of such a removal, the generation falls below the one in
     /// `saved_key`.
     fn key_after_repair(&self, saved_key: &str) -> Option<String> {
