@@ -233,6 +233,7 @@ impl Keys {
         let ttl_ms = action.ttl_ms().or(bucket.definition.ttl_ms);
         let update = self.row_update(bucket.definition.kind, action.with_ttl(ttl_ms), on_existing);
         let view = self.view();
+        view.bucket_info(bucket.id).ok_or(NodeError::BucketGone)?;
         let assignment = view.assignment(index_key.partition());
 
         if view.state.strong_fields(bucket.id).is_some() {

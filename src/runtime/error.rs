@@ -128,7 +128,7 @@ pub enum NodeError {
     IndexFailed { detail: String },
     /// The operation was interrupted before it was confirmed, so it may or may not have taken
     /// effect.
-    #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
+    #[error("this was interrupted before it was confirmed; whether it took effect is unknown")]
     Unconfirmed,
     /// A command was refused by the control state, the cluster's Raft-replicated metadata.
     #[error("{}", describe_refusal(.0))]
@@ -269,7 +269,7 @@ pub enum NodeError {
     #[error("{0}")]
     Unprocessable(String),
     /// An import failed at this line of its input.
-    #[error("line {line}: {source}; the rows before it are stored; repeat the import to continue")]
+    #[error("{}", describe_interrupted_import(*line, source))]
     ImportInterrupted { line: u64, source: Box<NodeError> },
     /// An import has stored all its rows, but could not record the file's columns.
     #[error(
@@ -347,6 +347,17 @@ impl NodeError {
             _ => return None,
         })
     }
+}
+
+fn describe_interrupted_import(line: u64, cause: &NodeError) -> String {
+    if matches!(cause, NodeError::BucketGone) {
+        return format!(
+            "line {line}: the bucket was removed or replaced, with the rows that were imported so far; repeat the import"
+        );
+    }
+    format!(
+        "line {line}: the import stopped here, and the earlier rows are stored; repeat it to continue. The error of this row: {cause}"
+    )
 }
 
 /// Appends "nothing was changed" to a refusal's message, unless the message already states the

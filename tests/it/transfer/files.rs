@@ -139,3 +139,31 @@ async fn the_api_and_the_console_take_a_workbook_with_its_options() {
     let stored = async || (get(&data, "/v1/kv/a/A-1").await.status == 200).then_some(());
     support::eventually("the sheet's row is stored", stored).await;
 }
+
+#[tokio::test]
+async fn an_import_fails_if_its_bucket_is_removed_meanwhile() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = support::Node::start(dir.path()).await;
+    let owner = node.owner();
+    call(&owner, "PUT", "/v1/buckets/b", &[], r#"{"kind":"lww"}"#).await;
+    let rows: String = (0..400_000).map(|id| format!("{id},x\n")).collect();
+
+    let importing = call(
+        &owner,
+        "POST",
+        "/v1/buckets/b/import?format=csv",
+        &[],
+        format!("id,text\n{rows}"),
+    );
+    let replacing = async {
+        support::timing::until("the first row", async || {
+            call(&owner, "GET", "/v1/kv/b/0", &[], "").await.status == 200
+        })
+        .await;
+        call(&owner, "DELETE", "/v1/buckets/b", &[], "").await;
+        call(&owner, "PUT", "/v1/buckets/b", &[], r#"{"kind":"lww"}"#).await;
+    };
+    let (reply, ()) = tokio::join!(importing, replacing);
+
+    assert_eq!(reply.problem(), (503, "bucket_changed".to_owned()));
+}
