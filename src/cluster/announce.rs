@@ -206,7 +206,11 @@ impl Membership {
         } = declaration.clone();
         let release = release::own().to_owned();
         let url = self.addresses.display_url().or_else(|| member.url.clone());
-        let name = (member.name != identity.name).then(|| identity.name.clone());
+
+        // Release 0.5.0 stored an all-digit host name. The control state refuses such a name, and
+        // with it the whole announcement.
+        let is_number = identity.name.bytes().all(|byte| byte.is_ascii_digit());
+        let name = (member.name != identity.name && !is_number).then(|| identity.name.clone());
         let announcement = Announcement {
             addresses,
             url,

@@ -368,11 +368,13 @@ impl Config {
             .nodename()
             .to_string_lossy()
             .into_owned();
-        if check_node_name(&host_name).is_ok() && !host_name.is_empty() {
-            host_name
-        } else {
-            "n1".to_owned()
-        }
+
+        // A number would be taken for a node's id, so it gets a prefix.
+        let prefixed_name = format!("n{host_name}");
+        [&host_name, &prefixed_name]
+            .into_iter()
+            .find(|name| !host_name.is_empty() && check_node_name(name).is_ok())
+            .map_or_else(|| "n1".to_owned(), String::clone)
     }
 
     /// The addresses on which the node listens for devices and programs.
