@@ -47,12 +47,19 @@ impl MemoryCgroup {
             .unwrap_or(0)
     }
 
-    /// The memory limit in bytes, if there is one.
+    /// The lowest memory limit of this cgroup and its ancestors, in bytes, if there is one.
     pub fn limit_bytes(&self) -> Option<u64> {
-        let file_names = ["memory.max", "memory.limit_in_bytes"];
-        let limit: u64 = file_names
-            .iter()
-            .find_map(|name| read_kernel_file(self.0.join(name)).trim().parse().ok())?;
+        let own_limit = |group: &Path| {
+            let file_names = ["memory.max", "memory.limit_in_bytes"];
+            file_names.iter().find_map(|name| {
+                read_kernel_file(group.join(name))
+                    .trim()
+                    .parse::<u64>()
+                    .ok()
+            })
+        };
+        let limit = self.0.ancestors().filter_map(own_limit).min()?;
+
         // cgroup v1 reports "no limit" as a huge number.
         (limit < 1 << 60).then_some(limit)
     }
@@ -234,10 +241,8 @@ pub fn thread_limit() -> Option<ThreadLimit> {
 pub fn usable_memory_bytes() -> Option<u64> {
     let machine_bytes = find_number(&read_kernel_file("/proc/meminfo"), "MemTotal")
         .map(|kib| kib.saturating_mul(1024));
-    let limits = process_cgroups("memory")
-        .into_iter()
-        .filter_map(|group| MemoryCgroup(group).limit_bytes());
-    limits.chain(machine_bytes).min()
+    let limit_bytes = MemoryCgroup::of_this_process().and_then(|group| group.limit_bytes());
+    limit_bytes.into_iter().chain(machine_bytes).min()
 }
 
 #[cfg(test)]
@@ -368,5 +373,10 @@ mod tests {
             (v2_group.limit_bytes(), v2_group.oom_kills()),
             (Some(1 << 20), 1)
         );
+
+        let child_group = MemoryCgroup(v2_group.path().join("child"));
+        std::fs::create_dir(child_group.path()).unwrap();
+        std::fs::write(child_group.path().join("memory.max"), "4194304\n").unwrap();
+        assert_eq!(child_group.limit_bytes(), Some(1 << 20));
     }
 }
