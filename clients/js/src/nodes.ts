@@ -259,6 +259,9 @@ export class Nodes {
         }
 
         if (cause instanceof Refused && isFinal(cause)) {
+          // A download relies on the 412 of its GET, even if the handler has written.
+          if (request.method !== "GET" && cause.status < 500 && cause.problem.outcome === "unknown")
+            throw new UnknownOutcome(`${what}: ${cause.message}`, { cause });
           throw isInDoubt
             ? new UnknownOutcome(`${what}: a repeat was refused with ${cause.message}`, { cause })
             : cause;

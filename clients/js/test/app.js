@@ -68,6 +68,7 @@ export const cases = {
       same((await after("POST", ...first)).status, 200);
     for (const first of [[429, { code: "app_unfinished", outcome: "unknown" }], [503], [200]])
       await fails(after("POST", ...first), UnknownOutcome);
+    await fails(after("POST", 412, { code: "condition_failed", outcome: "unknown" }), UnknownOutcome);
     same((await after("GET", 503)).status, 200);
     same(await calls(db, "moved"), 3);
   },

@@ -51,6 +51,8 @@ class AppTest(ClusterCase):
             self.assertEqual(after(*first).call_app("POST", "/app/moved").status, 200)
         for first in [(429, {"code": "app_unfinished", "outcome": "unknown"}), (503, None), (200, None)]:
             self.assertRaises(ringfort.UnknownOutcome, after(*first).call_app, "POST", "/app/moved")
+        unsent_file = after(412, {"code": "condition_failed", "outcome": "unknown"})
+        self.assertRaises(ringfort.UnknownOutcome, unsent_file.call_app, "POST", "/app/moved")
         self.assertEqual(after(503, None).call_app("GET", "/app/moved").status, 200)
         self.assertEqual(self.calls("moved"), 3)
 

@@ -239,6 +239,9 @@ class Nodes:
                 if (refused.status < 500 and refused.status not in NOT_NOW) or refused.code in FINAL:
                     if is_in_doubt:
                         raise UnknownOutcome(f"{method} {path}: a repeat was refused with {refused}") from refused
+                    # A download relies on the 412 of its GET, even if the handler has written.
+                    if method != "GET" and refused.status < 500 and refused.problem.get("outcome") == "unknown":
+                        raise UnknownOutcome(f"{method} {path}: {refused}") from refused
                     raise refused
                 if is_for_app and retry == "safe" and refused.status == 500:
                     raise refused  # each repeat would count towards a rollback of the app
