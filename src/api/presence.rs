@@ -136,6 +136,7 @@ async fn mark_present(
         .ttl_ms("ttl")?
         .unwrap_or(TTL_MS_DEFAULT);
 
+    crate::headers::reject_content_range(&headers)?;
     let payload = body::read_all(&node, &headers, body, VALUE_BYTES_MAX).await?;
     if std::str::from_utf8(&payload.bytes).is_err() {
         return Err(out_of_range(

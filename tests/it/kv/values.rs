@@ -431,6 +431,17 @@ async fn part_of_an_appended_value_is_refused() {
 }
 
 #[tokio::test]
+async fn part_of_a_presence_value_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_node, client) = node(&dir).await;
+
+    let headers = [("content-range", "bytes 5-9/10")];
+    let reply = call(&client, "PUT", "/v1/presence/l/d1", &headers, "12345").await;
+
+    assert_eq!(reply.problem(), (400, "partial_value".to_owned()));
+}
+
+#[tokio::test]
 async fn a_coded_value_comes_back_with_its_coding_and_part_of_one_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (_node, client) = node(&dir).await;
