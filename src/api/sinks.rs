@@ -19,6 +19,7 @@ use crate::endpoint::{Describe, Endpoint, Routes};
 use crate::parameter::{self, ParameterType};
 use crate::refusal::out_of_range;
 use ringfort_base::time::WallTime;
+use ringfort_features::sinks::verdict::deserialize_refused_list;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{
     BATCH_EVENTS_MAX, EventCommand, EventListKind, EventSelection, PullOptions, SinkAction,
@@ -203,7 +204,11 @@ pub struct SinkConfirmation {
     #[serde(rename = "batch")]
     pub batch_id: String,
     /// The events in the batch that the consumer rejects. The sink parks them as dead letters.
-    #[serde(rename = "refused")]
+    #[serde(
+        rename = "refused",
+        default,
+        deserialize_with = "deserialize_refused_list"
+    )]
     pub rejected_events: Option<Vec<Refusal>>,
 }
 

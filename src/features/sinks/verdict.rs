@@ -65,6 +65,16 @@ pub fn parse_refusal_response(body: &[u8]) -> Result<Vec<Refusal>, &'static str>
     }
 }
 
+/// Deserializes the `refused` field of a pull sink's confirmation, by the rules for a push.
+pub fn deserialize_refused_list<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Vec<Refusal>>, D::Error> {
+    let list: Box<RawValue> = serde::Deserialize::deserialize(deserializer)?;
+    parse_refused_list(&list).map(Some).ok_or_else(|| {
+        serde::de::Error::custom("`refused` is a list of ids, or of objects with `id` and `why`")
+    })
+}
+
 /// Parses the value of the `refused` field. An element of the list may be an object or just an id.
 fn parse_refused_list(list: &RawValue) -> Option<Vec<Refusal>> {
     if ["null", "false", "0", "{}", "\"\""].contains(&list.get()) {

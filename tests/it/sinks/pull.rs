@@ -247,3 +247,23 @@ async fn a_transient_read_error_skips_no_change() {
         post(&shop.client, "queue/done", receipt(&batch)).await;
     }
 }
+
+#[tokio::test]
+async fn a_consumer_refuses_an_event_by_its_id_alone() {
+    let shop = Shop::start().await;
+    create(&shop.client, "queue", "pull", Value::Null).await;
+    settled(&shop.client, "queue").await;
+    put_many(&shop.client, 0..1).await;
+    let batch = next(&shop.client, "queue", "").await;
+
+    let confirmation = json!({ "batch": batch["batch"], "refused": [batch["events"][0]["id"]] });
+    post(&shop.client, "queue/done", confirmation).await;
+
+    let parked = ask(&shop.client, "GET", "sinks/queue/parked", Value::Null).await;
+    assert!(
+        parked
+            .text()
+            .contains(batch["events"][0]["id"].as_str().unwrap()),
+        "{parked:?}"
+    );
+}
