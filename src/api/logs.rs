@@ -161,6 +161,7 @@ fn follow_log(
 
     let resume_cursor = headers
         .get("last-event-id")
+        .filter(|id| !id.is_empty())
         .map(|id| {
             let key = id.to_str().ok().and_then(LineKey::parse);
             key.ok_or_else(|| {
