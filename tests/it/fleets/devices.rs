@@ -379,6 +379,13 @@ async fn a_machine_that_missed_the_removal_of_a_fleet_lists_none_of_its_devices(
         .await;
     }
     nodes[2] = members::start(dir.path(), "n3", None).await;
+
+    // A read of the settings catches up only if the node has a leader, which the write proves.
+    eventually("the leader of n3", async || {
+        let reply = ask(&nodes[2].owner(), "PUT", "buckets/other", json!({})).await;
+        (reply.status < 300).then_some(())
+    })
+    .await;
     get(&nodes[2].owner(), "settings/may_call").await;
     write(&device(&nodes[2], &factory, "new").await, "new").await;
 
