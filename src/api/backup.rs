@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::Uri;
+use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
@@ -234,12 +234,10 @@ pub async fn restore_uploaded(
         )
         .await?;
 
-    if lines::is_progress_requested(&parts.headers) {
-        return Ok(lines::stream_progress(move |progress| {
-            pending_restore.run(progress)
-        }));
-    }
-    Ok(Json(without_progress(|progress| pending_restore.run(progress)).await?).into_response())
+    respond_with_progress(&parts.headers, move |progress| {
+        pending_restore.run(progress)
+    })
+    .await
 }
 
 /// Restores a backup that `GET /v1/backups` lists, from whichever machine stores it.
@@ -271,8 +269,21 @@ where
     let (parts, body) = request.into_parts();
     let request: RestoreRequest = body::read_json(node, &parts.headers, body).await?;
 
-    let restore = move |progress| restore(request.into(), progress);
-    if lines::is_progress_requested(&parts.headers) {
+    respond_with_progress(&parts.headers, move |progress| {
+        restore(request.into(), progress)
+    })
+    .await
+}
+
+/// Runs a restore. Streams its progress if the client requests it.
+pub(crate) async fn respond_with_progress<F>(
+    headers: &HeaderMap,
+    restore: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static,
+) -> Result<Response, Problem>
+where
+    F: Future<Output = Result<RestoreReport, NodeError>> + Send,
+{
+    if lines::is_progress_requested(headers) {
         return Ok(lines::stream_progress(restore));
     }
     Ok(Json(without_progress(restore).await?).into_response())

@@ -45,6 +45,7 @@ mod ranges;
 mod refusal;
 pub mod register;
 pub mod rescue;
+pub mod restore_points;
 pub mod ring;
 pub mod routes;
 pub mod routing;

@@ -10,9 +10,9 @@ use crate::openapi::OpenApiDocument;
 use crate::{
     admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes,
     describe, devices, documents, events, files, fleets, hub, indexes, kv, lists, logs, machine,
-    maps, monitoring, nodes, openapi, presence, queues, register, rescue, ring, routing,
-    s3_backups, settings, shared, sinks, site, sources, status, tasks, timeline, topics, transfer,
-    update,
+    maps, monitoring, nodes, openapi, presence, queues, register, rescue, restore_points, ring,
+    routing, s3_backups, settings, shared, sinks, site, sources, status, tasks, timeline, topics,
+    transfer, update,
 };
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
@@ -38,6 +38,7 @@ fn all_routes() -> Vec<Routes> {
         audit::routes(),
         backup::routes(),
         s3_backups::routes(),
+        restore_points::routes(),
         bucket::routes(),
         bundle::routes(),
         cache::routes(),

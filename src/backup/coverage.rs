@@ -94,6 +94,7 @@ impl CoverageTracker {
                 dir: (),
                 interval,
                 retention_count: 1,
+                retention_span: Duration::ZERO,
             }
             .has_missed_backup(at_ms, now_ms)
         })
@@ -273,6 +274,7 @@ impl Backups {
             dir: (),
             interval: self.configuration.current().backup_interval,
             retention_count: 1,
+            retention_span: Duration::ZERO,
         };
         schedule.newest_backup_ms(times.into_iter().filter(|at_ms| *at_ms > 0), now_ms)
     }

@@ -6,6 +6,7 @@
 //!    space.
 //! 2. One backup, the preferred backup, is never deleted to make room for a new one, because the
 //!    new backup may fail. It is normally the newest backup that contains stored values.
+//!    Its increments are deleted last.
 //! 3. The total size, including the file being written, stays within the setting `backup_space`.
 //!
 //! Only Ringfort writes to the default backup directory, so the rules cover every backup in it.
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 use super::room::{self, SpaceBudget};
 use super::{Backups, files};
+use crate::files::folder;
 use ringfort_base::time::WallTime;
 use ringfort_base::{sort, units};
 use ringfort_config::disk_share::DiskShare;
@@ -37,6 +39,9 @@ pub(super) struct DefaultDir {
     size_limit: DiskShare,
     /// The free space that backups must leave on the disk.
     backup_headroom: u64,
+    folder_sizes: folder::Sizes,
+    /// A folder of increments that is never deleted to make room.
+    pub spared_folder: Option<PathBuf>,
 }
 
 /// A measurement of the backup directory and its disk. All fields are in bytes.
@@ -111,6 +116,15 @@ fn count_backups_to_delete(sizes: &[u64], bytes: u64) -> usize {
     sizes.iter().take_while(must_delete).count()
 }
 
+/// Deletes a backup, or a folder of increments.
+fn remove(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        folder::remove(path)
+    } else {
+        files::remove(path)
+    }
+}
+
 impl Backups {
     pub(super) fn default_dir(&self) -> DefaultDir {
         DefaultDir {
@@ -118,6 +132,8 @@ impl Backups {
             disk: Arc::clone(&self.disk),
             size_limit: self.configuration.current().backup_space_limit,
             backup_headroom: SpaceBudget::backup_headroom(&self.disk, &self.store),
+            folder_sizes: self.chains.folder_sizes.clone(),
+            spared_folder: None,
         }
     }
 
@@ -134,7 +150,8 @@ impl DefaultDir {
     /// Measures the directory. Also records its size as reclaimable space, for the forecast of when
     /// the disk will be full.
     pub fn usage(&self) -> io::Result<Usage> {
-        let used_bytes = files::total_bytes(&self.path)?;
+        let used_bytes = files::total_bytes(&self.path)?
+            + self.folder_sizes.measure(&self.path)?.values().sum::<u64>();
         self.disk.set_reclaimable_bytes(used_bytes);
 
         let space = space::measure(self.disk.dir())?;
@@ -179,7 +196,7 @@ impl DefaultDir {
         paths
             .iter()
             .take(count_backups_to_delete(&sizes, shortfall))
-            .try_for_each(|path| files::remove(path))?;
+            .try_for_each(|path| remove(path))?;
         Ok(true)
     }
 
@@ -194,7 +211,7 @@ impl DefaultDir {
         let (paths, sizes) = self.ranked_backups()?;
         let delete_count = usage.count_to_reclaim(&sizes);
         for path in paths.iter().take(delete_count) {
-            files::remove(path)?;
+            remove(path)?;
             tracing::warn!(path = %path.display(), usage.free = usage.free_bytes, usage.limit = usage.limit_bytes, "a backup was deleted for lack of space");
         }
         self.usage().map(|_| delete_count)
@@ -252,7 +269,7 @@ impl DefaultDir {
 
     /// The paths and sizes of the backups, the least valuable first. The last is the preferred
     /// backup. Normally that is the newest backup that contains stored values and is not dated in
-    /// the future.
+    /// the future. Each backup is preceded by the folder of its increments.
     fn ranked_backups(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
         let now_ms = WallTime::now().as_millis();
         let mut backups = Vec::new();
@@ -266,10 +283,22 @@ impl DefaultDir {
         }
 
         sort::by_key(&mut backups, |(rank, ..)| *rank);
-        Ok(backups
-            .into_iter()
-            .map(|(_, path, bytes)| (path, bytes))
-            .unzip())
+
+        let mut folders = self.folder_sizes.measure(&self.path)?;
+        folders.retain(|path, _| path.is_dir() && Some(path) != self.spared_folder.as_ref());
+        let mut ranked = Vec::new();
+        for (_, path, bytes) in backups {
+            let folder = folder::of_base(&path);
+            if Some(&folder) != self.spared_folder.as_ref() {
+                ranked.extend(folders.remove_entry(&folder));
+                ranked.push((path, bytes));
+            }
+        }
+
+        // The remaining folders have lost their bases. The base of a spared folder counts as the
+        // preferred backup.
+        let spared_base = self.spared_folder.clone().map(|folder| (folder, 0));
+        Ok(folders.into_iter().chain(ranked).chain(spared_base).unzip())
     }
 }
 

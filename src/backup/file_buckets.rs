@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::format::{Record, Writer};
+use super::format::{Record, SavedKey, Writer};
 use super::{BucketOutput, backup_io_error, refusal_error};
 use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::id::BucketId;
@@ -47,20 +47,10 @@ pub struct FileHeader {
     uploaded_at: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum SavedKey {
-    Key(String),
-    KeyB64(String),
-}
-
 impl FileHeader {
     fn new(key: &Key, version: &Version) -> Self {
-        let to_base64_key = || SavedKey::KeyB64(codec::base64(key.as_bytes()));
         Self {
-            key: key
-                .as_text()
-                .map_or_else(to_base64_key, |text| SavedKey::Key(text.to_owned())),
+            key: SavedKey::new(key),
             size: version.size,
             sha256: codec::hex(&version.sha256),
             content_type: version.content_type.clone(),
@@ -68,11 +58,12 @@ impl FileHeader {
         }
     }
 
+    pub(crate) fn key_bytes(&self) -> Option<Vec<u8>> {
+        self.key.clone().into_bytes()
+    }
+
     pub fn parse(self) -> Result<(Key, UploadOptions), NodeError> {
-        let key = match self.key {
-            SavedKey::Key(text) => text.into_bytes(),
-            SavedKey::KeyB64(text) => decode_base64(&text)?,
-        };
+        let key = self.key.into_bytes().ok_or_else(damaged_error)?;
         let options = UploadOptions {
             content_type: self.content_type,
             expected_size: Some(self.size),
@@ -141,7 +132,7 @@ pub(super) async fn save(
     Ok(writer)
 }
 
-async fn save_file(
+pub(super) async fn save_file(
     mut writer: Writer,
     files: &Arc<Files>,
     snapshot: Option<&Arc<Snapshot>>,

@@ -1,6 +1,8 @@
 //! Creates, lists and prunes the files of scheduled backups in a directory. Other nodes and other
 //! clusters may use the same directory. All functions block.
 
+pub(crate) mod folder;
+
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -16,6 +18,14 @@ use ringfort_base::{sort, time};
 use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::{SavedBackup, Schedule};
 use ringfort_runtime::cluster::NodeIdentity;
+
+/// A full backup that may begin a chain.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct BaseFile {
+    pub name: String,
+    pub cluster: String,
+    pub bytes: u64,
+}
 
 /// The extension of a backup that is being written.
 pub(super) const PARTIAL_EXTENSION: &str = "part";
@@ -44,7 +54,10 @@ impl Sidecar {
 
 /// The names and sizes of the files in a directory whose names pass `filter`. A missing directory
 /// counts as empty.
-fn file_sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(String, u64)>> {
+pub(super) fn file_sizes(
+    dir: &Path,
+    filter: impl Fn(&str) -> bool,
+) -> io::Result<Vec<(String, u64)>> {
     let mut files = Vec::new();
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
@@ -109,12 +122,13 @@ pub(super) fn remove_partial_files(dir: &Path) -> io::Result<()> {
         .try_for_each(|(name, _)| remove(&dir.join(name)))
 }
 
-/// Deletes a backup and its sidecar. Either may be gone already.
+/// Deletes a backup with its sidecar and its increments. Any of them may be gone already.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     let remove_file = |path: &Path| match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         remove_result => remove_result,
     };
+    folder::remove(&folder::of_base(path))?;
     remove_file(path)?;
     Sidecar::path(path).map_or(Ok(()), |sidecar| remove_file(&sidecar))
 }
@@ -129,7 +143,10 @@ pub(super) fn local_backup_times(dir: &Path, identity: &NodeIdentity) -> io::Res
 
 /// The times and paths of this node's backups of this cluster, the newest first. A file name does
 /// not identify the cluster, so this reads each backup's header or sidecar.
-fn list_local_backups(dir: &Path, identity: &NodeIdentity) -> io::Result<Vec<(u64, PathBuf)>> {
+pub(super) fn list_local_backups(
+    dir: &Path,
+    identity: &NodeIdentity,
+) -> io::Result<Vec<(u64, PathBuf)>> {
     let files_of_node = list(dir)?.into_iter().filter(|(at_ms, file)| {
         backup::without_encrypted_suffix(&file.name) == backup::file_name(&identity.name, *at_ms)
     });
@@ -182,16 +199,8 @@ pub(super) fn publish(
     }
 
     fs::rename(partial_path, &path)?;
-    // The rename must be durable before an old backup is deleted. Some network file systems cannot
-    // sync a directory, so ignore the errors that they return for it.
-    match File::open(&schedule.dir)?.sync_all() {
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
-            ) => {}
-        sync_result => sync_result?,
-    }
+    // The rename must be durable before an old backup is deleted.
+    sync_dir(&schedule.dir)?;
 
     let new_summary =
         backup::parse_start_ms(&new_backup.name).and_then(|at_ms| read_summary(at_ms, &path));
@@ -200,10 +209,25 @@ pub(super) fn publish(
     prune_superseded(schedule, identity, new_summary)
 }
 
+/// Syncs a directory. Some network file systems cannot, so the errors that they return are ignored.
+pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
+    let unsupported = [io::ErrorKind::InvalidInput, io::ErrorKind::Unsupported];
+    match File::open(dir)?.sync_all() {
+        Err(error) if unsupported.contains(&error.kind()) => Ok(()),
+        sync_result => sync_result,
+    }
+}
+
 /// Frees space before a new backup, by deleting the backups that exceed the retention limit (the
 /// setting `backup_keep`). Such backups can exist if an admin has lowered the limit.
 pub(super) fn prune(schedule: &Schedule, identity: &NodeIdentity, now_ms: u64) -> io::Result<()> {
     let local_backups = list_local_backups(&schedule.dir, identity)?;
+    // Bases that were made ahead of schedule must not take the room of the scheduled ones.
+    let schedule = &Schedule {
+        retention_count: schedule.scheduled_count(),
+        retention_span: std::time::Duration::ZERO,
+        ..schedule.clone()
+    };
     let newest = local_backups
         .iter()
         .filter(|(at_ms, _)| *at_ms <= now_ms)
@@ -248,7 +272,7 @@ fn prune_superseded(
         .try_for_each(|(_, path)| remove(path))
 }
 
-fn read_cluster_id(path: &Path) -> Option<String> {
+pub(super) fn read_cluster_id(path: &Path) -> Option<String> {
     if let Some(sidecar) = Sidecar::read(path) {
         return Some(sidecar.cluster);
     }

@@ -20,6 +20,19 @@
 //! ```
 //! "Format N" is the format version that introduced the line. [`Record`] describes each line.
 //! A reader must check the last line before it trusts any of the file.
+//!
+//! An *increment* holds the changes since the previous file of its chain. It has these lines, too:
+//!
+//! ```text
+//! {"increment":{"format":1,"release":"0.6.0","cluster":"…","at":"…","previous":"…"}}
+//! {"definitions":{"buckets":[…],"parts":[…],"feeds":[…]}}   if any has changed; then the changed parts
+//! {"bucket":{"name":"devices","id":7,…}}                    a new bucket, with all its lines
+//! {"rows":{"bucket":7,"of":"values"}}                       then changed values or files of that bucket
+//! {"key":"a","deleted":true}
+//! {"delivered":{"segment":{…},"progress":"…"}}              voids earlier `undelivered` lines
+//! {"highest_versions":{"7":1797768000000}}
+//! ```
+//! An `undelivered` line without an `id` follows the value in whose outbox it waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,13 +49,14 @@ use ringfort_base::limits::MERGED_RECORD_BYTES_MAX;
 use ringfort_base::{codec, compressed};
 use ringfort_features::documents::backup::SavedVersion;
 use ringfort_features::fleets::manage::SavedFleet;
-use ringfort_features::sinks::saved::SavedChange;
+use ringfort_features::sinks::saved::{SavedChange, SavedProgress};
 use ringfort_features::tasks::saved::SavedTask;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::change_log::sink;
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::control::{Token, User};
 use ringfort_proto::kv::bucket::{Definition, Kind, PartitionBy};
+use ringfort_proto::kv::key::Key;
 use ringfort_proto::sources;
 
 /// The newest version of the backup format. Format 2 adds fleets, documents, sinks and further
@@ -54,6 +68,9 @@ pub const NEWEST_FORMAT: u32 = 5;
 /// older clusters restore the backup. Restoring archives requires level 4 of the cluster's internal
 /// data format, which is numbered separately.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
+
+/// The newest version of the format of increments.
+pub const INCREMENT_FORMAT: u32 = 1;
 
 /// The maximum length of a line. A line must have room for the largest value that merging replicas
 /// can produce, encoded in base64.
@@ -74,6 +91,118 @@ pub struct BackupHeader {
     /// When the backup began, in RFC 3339 format.
     #[serde(rename = "at")]
     pub started_at: String,
+}
+
+/// The first line of an increment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IncrementHeader {
+    /// See [`INCREMENT_FORMAT`].
+    pub format: u32,
+    pub release: String,
+    pub cluster: String,
+    /// The time of the increment's snapshot, in RFC 3339 format.
+    pub at: String,
+    /// The same time for the file that the increment builds on.
+    pub previous: String,
+}
+
+/// A group of lines before the first bucket. An increment replaces a part as a whole. The variants
+/// are in the order of the lines.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Part {
+    Access,
+    Fleets,
+    App,
+    /// A document's name, and the number of its version.
+    Version(String, u64),
+}
+
+/// What exists at the time of an increment. A restore drops everything else.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedDefinitions {
+    pub buckets: Vec<BucketHeader>,
+    pub parts: Vec<Part>,
+    /// See [`SavedChange::feed`].
+    pub feeds: Vec<u32>,
+}
+
+/// The groups of a bucket's values, in the order of their lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Section {
+    Values,
+    /// See [`Record::Refused`].
+    Refused,
+    /// See [`Record::Archives`].
+    Archives,
+}
+
+impl Section {
+    pub const ALL: [Self; 3] = [Self::Values, Self::Refused, Self::Archives];
+}
+
+/// A key as the lines of a backup hold it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SavedKey {
+    Key(String),
+    KeyB64(String),
+}
+
+impl SavedKey {
+    pub fn new(key: &Key) -> Self {
+        match key.as_text() {
+            Some(text) => Self::Key(text.to_owned()),
+            None => Self::KeyB64(codec::base64(key.as_bytes())),
+        }
+    }
+
+    pub fn into_bytes(self) -> Option<Vec<u8>> {
+        match self {
+            Self::Key(text) => Some(text.into_bytes()),
+            Self::KeyB64(text) => codec::from_base64(&text),
+        }
+    }
+}
+
+pub(crate) fn append_line(lines: &mut Vec<u8>, line: &impl Serialize) -> io::Result<()> {
+    serde_json::to_writer(&mut *lines, line)?;
+    lines.push(b'\n');
+    Ok(())
+}
+
+/// Appends the line of an increment that deletes a key.
+pub(crate) fn append_deletion(lines: &mut Vec<u8>, key: &Key) -> io::Result<()> {
+    #[derive(Serialize)]
+    struct Deletion {
+        #[serde(flatten)]
+        key: SavedKey,
+        deleted: bool,
+    }
+
+    append_line(
+        lines,
+        &Deletion {
+            key: SavedKey::new(key),
+            deleted: true,
+        },
+    )
+}
+
+/// The key of a value line, and whether the line deletes it. The value is not parsed.
+pub(crate) fn key_of_line(line: &[u8]) -> Option<(Vec<u8>, bool)> {
+    let (to_key, rest): (fn(String) -> SavedKey, _) = match line.strip_prefix(b"{\"key\":") {
+        Some(rest) => (SavedKey::Key, rest),
+        None => (SavedKey::KeyB64, line.strip_prefix(b"{\"key_b64\":")?),
+    };
+
+    let mut strings = serde_json::Deserializer::from_slice(rest).into_iter();
+    let key = to_key(strings.next()?.ok()?).into_bytes()?;
+    Some((
+        key,
+        rest.get(strings.byte_offset()..)? == b",\"deleted\":true}",
+    ))
 }
 
 /// Users, tokens and other cluster-wide configuration.
@@ -109,6 +238,10 @@ pub struct SavedConfiguration {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketHeader {
     pub name: String,
+    /// The bucket's id in the cluster that made the backup, by which increments refer to it. Only
+    /// the files of a chain have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<u32>,
     pub definition: Definition,
     /// The order of the bucket's columns in a CSV export.
     pub columns: Vec<String>,
@@ -187,6 +320,37 @@ pub enum Record {
     /// the last bucket.
     Undelivered(SavedChange),
     End(Trailer),
+    /// The first line of an increment. The variants below also occur only in increments.
+    Increment(IncrementHeader),
+    Definitions(SavedDefinitions),
+    /// The values, files and deletions that follow belong to this section of this bucket.
+    Rows {
+        bucket: u32,
+        #[serde(rename = "of")]
+        section: Section,
+    },
+    /// Like [`Record::Versions`], for the changed values of each bucket.
+    HighestVersions(BTreeMap<u32, u64>),
+    Delivered(SavedProgress),
+}
+
+impl Record {
+    /// The part that this line belongs to.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "most lines belong to no part"
+    )]
+    pub(crate) fn part(&self) -> Option<Part> {
+        match self {
+            Self::Access(_) => Some(Part::Access),
+            Self::Fleet(_) => Some(Part::Fleets),
+            Self::App(_) => Some(Part::App),
+            Self::Version(version) => {
+                Some(Part::Version(version.document_name.clone(), version.number))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Writes a backup into a buffer that the caller drains with [`Writer::take_compressed`].
@@ -210,8 +374,8 @@ impl Default for Writer {
 
 impl Writer {
     pub fn write_record(&mut self, record: &Record) -> io::Result<()> {
-        let mut line = serde_json::to_vec(record)?;
-        line.push(b'\n');
+        let mut line = Vec::new();
+        append_line(&mut line, record)?;
         self.write_lines(&line)
     }
 

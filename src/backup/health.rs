@@ -1,5 +1,7 @@
 //! The alarms and metrics of backups and restores.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use crate::Backups;
 use crate::coverage::CoverageState;
 use ringfort_base::time;
@@ -14,7 +16,38 @@ const MISSING_ALARM_DELAY_MS: u64 = 15_000;
 
 impl Subsystem for Backups {
     fn gauges(&self) -> Vec<Gauge> {
+        let counters = &self.chains.counters;
+        let counter = |name, help, count: &AtomicU64| Gauge {
+            name,
+            help,
+            value: count.load(Ordering::Relaxed),
+        };
         vec![
+            Gauge {
+                name: "ringfort_backup_current_timestamp_seconds",
+                help: "The time up to which the increments have every change; 0 without increments.",
+                value: self.current_at_ms().unwrap_or(0) / 1000,
+            },
+            counter(
+                "ringfort_backup_increments_total",
+                "Increments that this machine has stored.",
+                &counters.increments,
+            ),
+            counter(
+                "ringfort_backup_increment_bytes_total",
+                "The size of those increments.",
+                &counters.increment_bytes,
+            ),
+            counter(
+                "ringfort_backup_increment_failures_total",
+                "This machine's failed attempts to store an increment.",
+                &counters.failures,
+            ),
+            counter(
+                "ringfort_backup_checked_bytes_total",
+                "Bytes of backups that this machine has read to verify them.",
+                &counters.checked_bytes,
+            ),
             Gauge {
                 name: "ringfort_backups_on",
                 help: "1 if this machine makes automatic backups, into a directory or to S3.",
@@ -45,6 +78,7 @@ impl Subsystem for Backups {
     fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         self.failed_backup_finding(this_node)
             .into_iter()
+            .chain(self.damaged_backup_finding(this_node))
             .chain(self.interrupted_restore_finding())
             .collect()
     }
@@ -69,6 +103,13 @@ impl Backups {
             raise_delay_ms: MISSING_ALARM_DELAY_MS,
             ..Finding::new(Code::BackupMissing, Subject::Cluster, cause, remedy)
         })
+    }
+
+    fn damaged_backup_finding(&self, this_node: Subject) -> Option<Finding> {
+        let cause = format!("It found that {}.", self.recent_damage()?);
+        let remedy = "A new full backup follows by itself if the newest one is affected. Check the disk or storage \
+            that holds the backups, and whether another program deletes files there.";
+        Some(Finding::new(Code::BackupDamaged, this_node, cause, remedy))
     }
 
     fn failed_backup_finding(&self, this_node: Subject) -> Option<Finding> {

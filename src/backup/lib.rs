@@ -11,11 +11,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use ringfort_proto::control::chains::Destination;
 use ringfort_proto::control::{Bucket, State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use crate::chain::{LocalChains, NewChain};
 use crate::claim::RunningAttempts;
 use crate::coverage::Coverage;
 use crate::format::{BackupHeader, BucketHeader, Record, SavedConfiguration, Writer};
@@ -52,9 +54,11 @@ use ringfort_transfer::export::BackupLines;
 use ringfort_transfer::export::retries::PageRetries;
 
 pub mod app;
+pub mod chain;
 mod claim;
 pub mod coverage;
 mod default_dir;
+mod digest;
 pub mod encryption;
 pub mod file_buckets;
 mod files;
@@ -114,6 +118,7 @@ pub struct Backups {
     last_up_to_date_ms: AtomicU64,
     /// Tracks whether the cluster has a recent automatic backup.
     coverage: Coverage,
+    chains: LocalChains,
     restore_attempts: RunningAttempts,
     background_restore: Mutex<Option<restore::listed::BackgroundRestore>>,
     /// The progress of the backups and restores that run on this node.
@@ -166,6 +171,7 @@ impl Backups {
             last_failure: Mutex::default(),
             last_up_to_date_ms: AtomicU64::new(MonotonicTime::now().as_millis()),
             coverage: Coverage::new(),
+            chains: LocalChains::default(),
             restore_attempts: RunningAttempts::default(),
             background_restore: Mutex::default(),
             jobs: Jobs::default(),
@@ -196,7 +202,11 @@ impl Backups {
         manage::backup_lines(state)
             .try_for_each(|fleet| writer.write_record(&Record::Fleet(fleet)))
             .map_err(backup_io_error)?;
+        self.save_app(writer, state).await
+    }
 
+    /// Writes the app's package, if the cluster has an app.
+    async fn save_app(&self, writer: Writer, state: &State) -> Result<Writer, NodeError> {
         let Some(app_version) = state.sections.app.active_version() else {
             return Ok(writer);
         };
@@ -207,12 +217,35 @@ impl Backups {
     /// Starts a backup. If the backup fails after this call has returned, its stream is aborted.
     /// The file then lacks its final checksum line, so readers reject it.
     pub async fn start_backup(&self, caller: &Caller) -> Result<NewBackup, NodeError> {
-        self.start_backup_excluding(caller, BTreeSet::new()).await
+        let name = self.new_backup_name();
+        self.start_backup_excluding(caller, name, BTreeSet::new(), None)
+            .await
     }
 
-    async fn start_automatic_backup(&self) -> Result<NewBackup, NodeError> {
-        self.start_backup_excluding(&Caller::local(), self.excluded_buckets())
-            .await
+    /// Starts an automatic backup. If it is the base of a chain, the caller must complete the
+    /// returned chain once the backup is stored.
+    async fn start_automatic_backup(
+        &self,
+        destination: Destination,
+    ) -> Result<(NewBackup, Option<NewChain>), NodeError> {
+        let name = self.new_backup_name();
+        let chain = self.begin_chain(destination).await;
+        let backup = self
+            .start_backup_excluding(
+                &Caller::local(),
+                name,
+                self.excluded_buckets(),
+                chain.as_ref(),
+            )
+            .await?;
+        Ok((backup, chain))
+    }
+
+    fn new_backup_name(&self) -> String {
+        ringfort_proto::kv::backup::file_name(
+            &self.cluster.identity.name,
+            WallTime::now().as_millis(),
+        )
     }
 
     /// The buckets whose values automatic backups omit.
@@ -248,9 +281,12 @@ impl Backups {
     async fn start_backup_excluding(
         &self,
         caller: &Caller,
+        name: String,
         excluded_buckets: BTreeSet<String>,
+        chain: Option<&NewChain>,
     ) -> Result<NewBackup, NodeError> {
-        let mut backup = Box::pin(self.spawn_backup_task(caller, excluded_buckets)).await?;
+        let mut backup =
+            Box::pin(self.spawn_backup_task(caller, name, excluded_buckets, chain)).await?;
 
         // Reload the settings, because an admin may have just set an encryption key on another
         // machine. Applying an empty change triggers the reload.
@@ -288,12 +324,10 @@ impl Backups {
     async fn spawn_backup_task(
         &self,
         caller: &Caller,
+        name: String,
         excluded_buckets: BTreeSet<String>,
+        chain: Option<&NewChain>,
     ) -> Result<NewBackup, NodeError> {
-        let name = ringfort_proto::kv::backup::file_name(
-            &self.cluster.identity.name,
-            WallTime::now().as_millis(),
-        );
         let permit = Arc::new(self.permits.acquire_long_job()?);
 
         // Fetch the latest control state (the Raft-replicated configuration), so that the backup
@@ -303,8 +337,13 @@ impl Backups {
             self.audit_backup(caller, &excluded_buckets).await?;
         }
 
-        let started_at_ms = self.cluster.earliest_time_ms();
-        let snapshot = Box::pin(self.take_snapshot_if_needed()).await?;
+        let (started_at_ms, snapshot) = match chain {
+            Some(chain) => (chain.at_ms(), Some(Arc::clone(&chain.snapshot))),
+            None => (
+                self.cluster.earliest_time_ms(),
+                Box::pin(self.take_snapshot_if_needed()).await?,
+            ),
+        };
         let view = snapshot.as_ref().map_or_else(
             || self.control.view(),
             |snapshot| Arc::clone(&snapshot.view),
@@ -318,12 +357,13 @@ impl Backups {
         }
         let writer = self.write_preamble(&state, started_at_ms).await?;
 
-        let buckets = plan::select_buckets(
-            &view,
-            &self.store,
-            self.cluster.identity.node,
-            &excluded_buckets,
-        );
+        let local_node = self.cluster.identity.node;
+        let mut buckets = plan::select_buckets(&view, &self.store, local_node, &excluded_buckets);
+        if chain.is_some() {
+            buckets
+                .iter_mut()
+                .for_each(|planned| planned.header = planned.header_with_id());
+        }
         let job = self.jobs.start(
             name.clone(),
             JobStep::Saving,

@@ -19,6 +19,7 @@ pub(super) const ROW_WEIGHT: u64 = 500;
 /// A bucket up to this weight counts as small. It is saved in about a second.
 const SMALL_BUCKET_WEIGHT_MAX: u64 = 50_000_000;
 
+#[derive(Clone)]
 pub(super) struct PlannedBucket {
     pub header: BucketHeader,
     pub bucket: Bucket,
@@ -26,6 +27,14 @@ pub(super) struct PlannedBucket {
 }
 
 impl PlannedBucket {
+    /// The bucket's header as the files of a chain hold it.
+    pub fn header_with_id(&self) -> BucketHeader {
+        BucketHeader {
+            id: Some(self.bucket.id.0),
+            ..self.header.clone()
+        }
+    }
+
     /// The estimated cost of saving the bucket: its bytes, plus [`ROW_WEIGHT`] for each row.
     pub fn weight(&self) -> u64 {
         self.size.bytes + self.size.keys * ROW_WEIGHT
@@ -96,7 +105,7 @@ pub(super) fn has_data(state: &State, store: &DiskStore, this_node: NodeId) -> b
 
 /// Estimates the bucket's cluster-wide size by extrapolating from this node's partitions.
 /// Partitions whose counts are not known are skipped.
-fn estimate_size(
+pub(super) fn estimate_size(
     state: &State,
     store: &DiskStore,
     this_node: NodeId,
@@ -131,6 +140,7 @@ fn bucket_header(state: &State, name: &str, bucket: &Bucket, omits_values: bool)
     } = state.schema(bucket.id).clone();
     BucketHeader {
         name: name.to_owned(),
+        id: None,
         definition: bucket.definition.clone(),
         columns: bucket.csv_columns.clone(),
         fencing_token_floor: state

@@ -3,14 +3,17 @@
 //! is closed until its values are restored, which means that clients get 503 for it. The restore
 //! opens each bucket as soon as the bucket is complete.
 
+mod combine;
 mod contents;
 mod copy;
 mod definitions;
 mod health;
 mod in_place;
 pub mod listed;
+pub(crate) mod overlay;
 mod report;
 mod stages;
+pub mod to_time;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -471,6 +474,11 @@ impl Restore {
         } = &*self;
 
         lock.wait_until_replaced_bucket_closed().await?;
+        if let Some(name) = &lock.replaced_bucket {
+            report
+                .notes
+                .extend(backups.save_before_replacing(name).await);
+        }
 
         // Two steps must come before any setting, task or value is restored. First, promote the
         // cluster or mark it as a copy. Second, set up the encryption of its own backups.

@@ -5,9 +5,11 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::Backups;
 use super::default_dir::DefaultDir;
+use super::{Backups, files};
+use crate::files::folder;
 use ringfort_base::units;
+use ringfort_runtime::cluster::NodeIdentity;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::space;
@@ -75,11 +77,53 @@ impl SpaceBudget {
 #[derive(Clone)]
 pub(super) enum DestinationSpace {
     /// A directory that an admin has configured. The admin has also chosen how many backups to
-    /// retain (`backup_keep`), so no backup is deleted to make room.
-    Configured(SpaceBudget),
+    /// retain (`backup_keep`), so no full backup is deleted to make room. Increments are, the
+    /// oldest first.
+    Configured(SpaceBudget, OwnIncrements),
     /// The default backup directory, inside the data directory. It is used if no other destination
     /// is configured. Old backups there are deleted to make room.
     Default(DefaultDir),
+}
+
+/// The folders of this machine's increments in a configured directory.
+#[derive(Clone)]
+pub(super) struct OwnIncrements {
+    dir: PathBuf,
+    identity: NodeIdentity,
+    sizes: folder::Sizes,
+    spared_folder: Option<PathBuf>,
+}
+
+impl OwnIncrements {
+    /// The folders that may be deleted, the oldest first, with their sizes.
+    fn deletable(&self) -> io::Result<Vec<(PathBuf, u64)>> {
+        let mut folders = self.sizes.measure(&self.dir)?;
+        folders.retain(|path, _| Some(path) != self.spared_folder.as_ref());
+        let bases = files::list_local_backups(&self.dir, &self.identity)?;
+        Ok(bases
+            .iter()
+            .rev()
+            .filter_map(|(_, base)| folders.remove_entry(&folder::of_base(base)))
+            .collect())
+    }
+
+    /// Deletes folders to free `bytes`. If that is impossible, deletes nothing and returns false.
+    fn free(&self, mut bytes: u64) -> io::Result<bool> {
+        let folders = self.deletable()?;
+        if folders.iter().map(|(_, size)| size).sum::<u64>() < bytes {
+            return Ok(false);
+        }
+
+        for (path, size) in folders {
+            if bytes == 0 {
+                break;
+            }
+            folder::remove(&path)?;
+            tracing::warn!(path = %path.display(), "increments were deleted for lack of space");
+            bytes = bytes.saturating_sub(size);
+        }
+        Ok(true)
+    }
 }
 
 impl Backups {
@@ -87,26 +131,49 @@ impl Backups {
         if self.is_default_dir(dir) {
             DestinationSpace::Default(self.default_dir())
         } else {
-            DestinationSpace::Configured(SpaceBudget::new(dir, &self.disk, &self.store))
+            let increments = OwnIncrements {
+                dir: dir.to_owned(),
+                identity: self.cluster.identity.clone(),
+                sizes: self.chains.folder_sizes.clone(),
+                spared_folder: None,
+            };
+            DestinationSpace::Configured(SpaceBudget::new(dir, &self.disk, &self.store), increments)
         }
     }
 }
 
 impl DestinationSpace {
+    /// Keeps a folder of increments, and its base, from being deleted to make room.
+    pub fn sparing(mut self, folder: PathBuf) -> Self {
+        match &mut self {
+            Self::Configured(_, increments) => increments.spared_folder = Some(folder),
+            Self::Default(dir) => dir.spared_folder = Some(folder),
+        }
+        self
+    }
+
     /// The size of the largest backup that fits, counting the space that [`Self::make_room`] can
     /// free.
     pub fn obtainable_bytes(&self) -> io::Result<u64> {
         match self {
-            Self::Configured(budget) => budget.available_bytes(),
+            Self::Configured(budget, increments) => {
+                let deletable_bytes = increments.deletable()?.iter().map(|(_, size)| size).sum();
+                Ok(budget.available_bytes()?.saturating_add(deletable_bytes))
+            }
             Self::Default(dir) => dir.obtainable_bytes(),
         }
     }
 
-    /// Returns whether `bytes` more may be written now. In the default directory, first deletes old
-    /// backups if necessary.
+    /// Returns whether `bytes` more may be written now. First deletes old increments if
+    /// necessary, and in the default directory also old backups.
     pub fn make_room(&self, bytes: u64) -> io::Result<bool> {
         match self {
-            Self::Configured(budget) => Ok(budget.available_bytes()? >= bytes),
+            Self::Configured(budget, increments) => {
+                match bytes.saturating_sub(budget.available_bytes()?) {
+                    0 => Ok(true),
+                    shortfall => increments.free(shortfall),
+                }
+            }
             Self::Default(dir) => dir.make_room(bytes),
         }
     }
@@ -114,7 +181,7 @@ impl DestinationSpace {
     /// The error for a backup of `needed_bytes`, when there is room for only `available_bytes`.
     pub fn out_of_space_error(&self, needed_bytes: u64, available_bytes: u64) -> io::Error {
         match self {
-            Self::Configured(_) => {
+            Self::Configured(..) => {
                 let advice = "lower `backup_keep`, leave buckets out with `backup_without`, or use another disk or S3";
                 no_room_error(needed_bytes, available_bytes, "the disk can spare", advice)
             }

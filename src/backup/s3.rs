@@ -3,12 +3,14 @@
 //! A backup is named `FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]`. A node cannot decrypt
 //! backups, so the name holds everything that it needs to prune them.
 
+pub(crate) mod chain;
 mod client;
 mod error;
 mod objects;
 mod retention;
 mod scheduler;
 pub mod trial;
+mod upload;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -34,6 +36,7 @@ use ringfort_base::time::{self, MonotonicTime};
 use ringfort_base::{sort, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
+use ringfort_proto::control::chains::Destination;
 use ringfort_proto::kv::backup::{self, ENCRYPTED_SUFFIX, SavedBackup, Schedule};
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
@@ -167,6 +170,24 @@ impl fmt::Display for BackupName {
     }
 }
 
+impl Backups {
+    fn s3_client(&self, folder: S3Folder, retry_period: Duration) -> Client {
+        Client {
+            folder,
+            cluster: Arc::clone(&self.cluster),
+            configuration: Arc::clone(&self.configuration),
+            retry_period,
+        }
+    }
+}
+
+/// Limits the time of a listing for which a caller waits.
+pub(crate) async fn with_list_timeout<T>(
+    listing: impl Future<Output = Result<T, NodeError>>,
+) -> Result<T, NodeError> {
+    with_timeout(LIST_TIMEOUT, async { Ok(listing.await) }).await?
+}
+
 impl S3Backups {
     pub fn new(backups: Arc<Backups>) -> Self {
         Self {
@@ -179,17 +200,7 @@ impl S3Backups {
     }
 
     fn client(&self, folder: S3Folder, retry_period: Duration) -> Client {
-        let Backups {
-            cluster,
-            configuration,
-            ..
-        } = &*self.backups;
-        Client {
-            folder,
-            cluster: Arc::clone(cluster),
-            configuration: Arc::clone(configuration),
-            retry_period,
-        }
+        self.backups.s3_client(folder, retry_period)
     }
 
     fn configured_schedule(&self) -> Option<Schedule<S3Folder>> {
@@ -338,11 +349,13 @@ impl S3Backups {
                 now.since(status.last_up_to_date_at).as_secs() / 60
             )
         };
-        status.failure.clone().or_else(|| {
+        let failure = status.failure.clone().or_else(|| {
             schedule
                 .has_missed_backup(status.last_up_to_date_at.as_millis(), now.as_millis())
                 .then(overdue_text)
-        })
+        });
+        drop(status);
+        failure.or_else(|| self.backups.chain_failure(Destination::S3))
     }
 }
 

@@ -18,10 +18,16 @@ use tokio::sync::mpsc;
 use super::NewBackup;
 use super::coverage::CoverageState;
 use super::room::DestinationSpace;
+use crate::chain::NewChain;
+use crate::digest::FileDigest;
+use crate::files::folder;
+use crate::restore::overlay;
 use crate::{BackupFile, Backups, files};
 use ringfort_config::disk_share::DiskShare;
 use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::control::chains::Destination;
 use ringfort_proto::kv::backup::Schedule;
+use ringfort_proto::kv::backup::chain_files::INCREMENTS_FOLDER;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
@@ -55,6 +61,14 @@ pub struct AttemptHistory {
     estimated_at: Instant,
     /// The size of the data at `estimated_at`.
     data_bytes: u64,
+}
+
+/// A backup that is complete, but still has its temporary name.
+struct WrittenBackup {
+    file: File,
+    backup: NewBackup,
+    chain: Option<NewChain>,
+    digest: FileDigest,
 }
 
 impl AttemptHistory {
@@ -282,7 +296,8 @@ impl Backups {
             schedule
                 .has_missed_backup(up_to_date_at.as_millis(), now.as_millis())
                 .then(overdue_message)
-        })?;
+        });
+        let why = why.or_else(|| self.chain_failure(Destination::Directory))?;
         Some((schedule.dir.clone(), why))
     }
 
@@ -328,9 +343,9 @@ impl Backups {
                 .store(started_at.as_millis(), Ordering::Relaxed);
             return Ok(());
         }
-        if self
-            .next_backup_at_ms(schedule, local_backup_times, now_ms)
-            .is_none_or(|at_ms| at_ms > now_ms)
+        let next_backup_at_ms = self.next_backup_at_ms(schedule, local_backup_times, now_ms);
+        if next_backup_at_ms.is_none_or(|at_ms| at_ms > now_ms)
+            && !self.needs_base(Destination::Directory)
         {
             return Ok(());
         }
@@ -343,8 +358,8 @@ impl Backups {
             identity.cluster,
             files::PARTIAL_EXTENSION
         ));
-        let (file, new_backup) = match self.write_backup(schedule, &partial_path, history).await {
-            Ok(file_and_backup) => file_and_backup,
+        let written = match self.write_backup(schedule, &partial_path, history).await {
+            Ok(written) => written,
             Err(error) => {
                 // Delete the partial file to free its space. If the deletion fails, the next
                 // attempt overwrites the file.
@@ -356,14 +371,8 @@ impl Backups {
             }
         };
 
-        let schedule = schedule.clone();
-        let name = new_backup.name.clone();
-        worker::run_blocking(ACTIVITY, move || {
-            file.sync_all()
-                .and_then(|()| files::publish(&schedule, &identity, &partial_path, &new_backup))
-                .map_err(to_node_error)
-        })
-        .await?;
+        let name = written.backup.name.clone();
+        self.publish_backup(schedule, partial_path, written).await?;
 
         let dir = self.default_dir();
         self.delete_default_backups(move || dir.reclaim()).await;
@@ -372,6 +381,47 @@ impl Backups {
             .store(started_at.as_millis(), Ordering::Relaxed);
         tracing::info!(name, "a backup was made");
         Ok(())
+    }
+
+    /// Gives a written backup its final name, prunes the old ones, and starts the backup's chain.
+    async fn publish_backup(
+        &self,
+        schedule: &Schedule,
+        partial_path: PathBuf,
+        written: WrittenBackup,
+    ) -> Result<(), NodeError> {
+        let WrittenBackup {
+            file,
+            backup,
+            chain,
+            digest,
+        } = written;
+        let name = backup.name.clone();
+        let path = schedule.dir.join(&name);
+        let (schedule, identity) = (schedule.clone(), self.cluster.identity.clone());
+        worker::run_blocking_io(ACTIVITY, move || {
+            file.sync_all()?;
+            files::publish(&schedule, &identity, &partial_path, &backup)
+        })
+        .await?;
+
+        if let Some(chain) = chain {
+            let (at_ms, bytes) = (chain.at_ms(), digest.bytes);
+            let create_folder =
+                worker::run_blocking_io(ACTIVITY, move || folder::create(&path, at_ms, &digest));
+            self.complete_chain(chain, (name, bytes), create_folder)
+                .await;
+        }
+        Ok(())
+    }
+
+    /// The directories that may hold this machine's backups. Default backups remain for a while
+    /// after an admin has configured another destination.
+    pub(super) fn local_dirs(&self) -> Vec<PathBuf> {
+        let mut dirs = Vec::from_iter(self.schedule().map(|schedule| schedule.dir));
+        dirs.push(self.default_path());
+        dirs.dedup();
+        dirs
     }
 
     pub(super) fn is_in_data_dir(&self, dir: &Path) -> bool {
@@ -385,7 +435,7 @@ impl Backups {
         schedule: &Schedule,
         partial_path: &Path,
         history: &mut AttemptHistory,
-    ) -> Result<(File, NewBackup), NodeError> {
+    ) -> Result<WrittenBackup, NodeError> {
         let to_node_error = NodeError::io(ACTIVITY);
         let is_in_data_dir = self.is_in_data_dir(&schedule.dir);
         let partial_path = partial_path.to_owned();
@@ -413,10 +463,12 @@ impl Backups {
         )
         .await?;
 
-        let mut new_backup = self.start_automatic_backup().await?;
-        let mut written_bytes = 0;
-        while let Some(chunk) = new_backup.chunks.recv().await {
+        let (mut backup, chain) = self.start_automatic_backup(Destination::Directory).await?;
+        let mut digest = FileDigest::default();
+        while let Some(chunk) = backup.chunks.recv().await {
             let chunk = chunk.map_err(to_node_error)?;
+            let written_bytes = digest.bytes;
+            digest.update(&chunk);
             let chunk_bytes = chunk.len() as u64;
             // The estimate of the space needed, in case this chunk does not fit: the bytes written
             // so far plus 10 %, plus the chunk. Later attempts do not start without that much
@@ -440,11 +492,15 @@ impl Backups {
                     history.expected_bytes = Some(needed_bytes);
                     to_node_error(no_room_error)
                 })?;
-            written_bytes += chunk_bytes;
         }
 
         history.expected_bytes = None;
-        Ok((file, new_backup))
+        Ok(WrittenBackup {
+            file,
+            backup,
+            chain,
+            digest,
+        })
     }
 
     /// Checks that a backup of `expected_bytes` fits, and prunes old backups first if necessary. If
@@ -482,8 +538,12 @@ impl Worker<Option<AttemptHistory>> for Backups {
     async fn work(self: &Arc<Self>, history: &mut Option<AttemptHistory>) -> Wake {
         if history.is_none() {
             let dir = self.default_dir();
+            let data_dir = self.disk.dir().to_owned();
             self.delete_default_backups(move || {
-                files::remove_partial_files(&dir.path).and_then(|()| dir.reclaim())
+                overlay::remove_leftovers(&data_dir)?;
+                files::remove_partial_files(&dir.path)?;
+                files::remove_partial_files(&dir.path.join(INCREMENTS_FOLDER))?;
+                dir.reclaim()
             })
             .await;
         }
@@ -563,8 +623,8 @@ impl Worker<LastCleanup> for Backups {
         let keep_count = settings
             .local_backups
             .as_ref()
-            .map(|it| it.retention_count)
-            .or(settings.s3_backups.as_ref().map(|it| it.retention_count));
+            .map(Schedule::scheduled_count)
+            .or(settings.s3_backups.as_ref().map(Schedule::scheduled_count));
         let delete_before_ms = match (self.coverage.newest_backup_ms(), keep_count) {
             (Some(newest_ms), Some(keep_count)) if is_superseded => {
                 let retention_ms =

@@ -1,5 +1,7 @@
 //! `ringfort backup` saves everything in the cluster as one file, and `ringfort restore` loads it.
 
+mod to_time;
+
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -14,7 +16,9 @@ use crate::transfer::{FileDownload, FileUpload};
 use crate::{output, prompt, secret, transfer};
 use ringfort_api::backup::{Backups, Promotion, RestoreRequest};
 use ringfort_api::config::Configuration;
+use ringfort_api::restore_points;
 use ringfort_api::s3_backups::S3Backups;
+use ringfort_backup::chain::catalog::{BackupPlace, RestorableSpans};
 use ringfort_backup::encryption;
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_base::exit::Exit;
@@ -49,7 +53,22 @@ pub enum BackupsCommand {
 #[derive(Args, Debug)]
 pub struct RestoreArguments {
     /// The backup file; `-` reads standard input
-    pub file: PathBuf,
+    #[arg(required_unless_present = "at")]
+    pub file: Option<PathBuf>,
+    /// Restore the state of this time from the automatic backups: a time with its zone, how long
+    /// ago such as 10m, or `now`
+    #[arg(long, value_name = "TIME", conflicts_with_all = ["file", "s3", "listed"])]
+    pub at: Option<String>,
+    /// With --at, only print the moment that was found and what it would replace
+    #[arg(long, requires = "at", conflicts_with = "file")]
+    pub dry_run: bool,
+    /// With --at, use only the backups in this place: machines or s3
+    #[arg(long, value_name = "PLACE", requires = "at", conflicts_with = "file")]
+    pub from: Option<BackupPlace>,
+    /// With --at, use the backups of the cluster with this id [default: this cluster, or the only
+    /// other one if this cluster is empty]
+    #[arg(long, value_name = "ID", requires = "at", conflicts_with = "file")]
+    pub cluster: Option<String>,
     /// Treat FILE as the name of a backup in S3, as listed by `ringfort backups`; the node
     /// downloads the backup itself
     #[arg(long)]
@@ -58,9 +77,10 @@ pub struct RestoreArguments {
     /// `ringfort backups`
     #[arg(long, conflicts_with = "s3")]
     pub listed: bool,
-    /// Restore only this bucket [default: everything, into a new cluster]
+    /// Restore only this bucket; may be repeated with --at [default: everything, into a new
+    /// cluster]
     #[arg(long, value_name = "NAME")]
-    pub bucket: Option<String>,
+    pub bucket: Vec<String>,
     /// If the bucket exists, replace its content with that of the backup
     #[arg(long, requires = "bucket")]
     pub replace: bool,
@@ -81,9 +101,16 @@ pub struct RestoreArguments {
     #[arg(long)]
     pub without_app: bool,
     /// The private key file from age-keygen that decrypts the backup; the key is sent to the node
-    /// only with --s3 or --listed
+    /// only with --at, --s3 or --listed
     #[arg(long, value_name = "FILE")]
     pub key: Option<PathBuf>,
+}
+
+impl RestoreArguments {
+    /// The name under which the first bucket is restored. `None` for the whole cluster.
+    fn target_bucket(&self) -> Option<&String> {
+        self.called.as_ref().or(self.bucket.first())
+    }
 }
 
 pub async fn run(
@@ -141,11 +168,8 @@ pub async fn create(client: &Client, arguments: &BackupArguments) -> CommandResu
 
 /// Returns the decrypted backup. If the backup was encrypted, also returns the public keys that
 /// match the private keys in the `--key` file.
-fn open_decrypted(
-    RestoreArguments { file, key, .. }: &RestoreArguments,
-) -> Result<(UploadSource, Vec<String>), Failure> {
+fn open_decrypted(file: &Path, key: Option<&Path>) -> Result<(UploadSource, Vec<String>), Failure> {
     let private_keys = key
-        .as_deref()
         .map(|key_path| secret::read_bytes(key_path, PEM_BYTES_MAX))
         .transpose()?;
     let bad_data = |reason: String| {
@@ -196,6 +220,9 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
         ..
     } = client.get("/v1/backups").await?;
     let s3_backups = client.get::<S3Backups>("/v1/s3-backups").await;
+    // This needs the same scope as the list of S3, whose error is reported.
+    let restorable = client.get::<RestorableSpans>(restore_points::PATH).await;
+    let spans = restorable.map_or_default(|restorable| restorable.spans);
     if let Ok(S3Backups {
         upload_failure,
         warnings,
@@ -210,7 +237,7 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
     let s3_backups = s3_backups.map(|list| list.backups);
     if as_json {
         output::json(
-            &serde_json::json!({ "machines": machines, "unanswered": unresponsive_machines, "s3": s3_backups?, "coverage": coverage }),
+            &serde_json::json!({ "machines": machines, "unanswered": unresponsive_machines, "s3": s3_backups?, "coverage": coverage, "restorable": spans }),
         );
         return Ok(());
     }
@@ -242,7 +269,7 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
                 (location, created_at, units::size(size_bytes), name)
             },
         );
-    } else if s3_backups.is_ok() {
+    } else if s3_backups.is_ok() && spans.is_empty() {
         output::note(
             "no backups were found; to find those of a lost cluster, set `backup_dir` or the S3 settings",
         );
@@ -251,6 +278,10 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
     coverage
         .iter()
         .for_each(|coverage| output::note(&coverage.text));
+    spans
+        .iter()
+        .map(to_time::describe_span)
+        .for_each(output::note);
 
     for bucket in machines
         .iter()
@@ -284,24 +315,20 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
 
 /// Builds the restore request for `--s3` or `--listed`. Returns its URL path and body.
 fn request_for_listed_backup(
+    name: &Path,
     arguments: &RestoreArguments,
 ) -> Result<(String, UploadSource), Failure> {
     let request = RestoreRequest {
         replace: arguments.replace,
         promote: arguments.promote,
-        bucket: arguments.bucket.clone(),
+        bucket: arguments.bucket.first().cloned(),
         called: arguments.called.clone(),
         excluded_buckets: RestoreOptions::parse_bucket_names(&arguments.without.join(",")),
         hold_app: arguments.hold_app,
         without_app: arguments.without_app,
-        key_file_text: arguments
-            .key
-            .as_deref()
-            .map(|key_path| secret::read_text(key_path, PEM_BYTES_MAX))
-            .transpose()?,
+        key_file_text: read_key_file(arguments)?,
     };
 
-    let json = serde_json::json!(request).to_string();
     let collection = if arguments.s3 {
         "s3-backups"
     } else {
@@ -309,20 +336,32 @@ fn request_for_listed_backup(
     };
     let path = format!(
         "/v1/{collection}/{}/restore",
-        escape(arguments.file.as_os_str().as_encoded_bytes())
+        escape(name.as_os_str().as_encoded_bytes())
     );
-    Ok((
-        path,
-        UploadSource {
-            len: Some(json.len() as u64),
-            reader: Box::new(io::Cursor::new(json)),
-        },
-    ))
+    Ok((path, json_upload(&request)))
 }
 
-fn request_for_file(arguments: &RestoreArguments) -> Result<(String, UploadSource), Failure> {
+fn read_key_file(arguments: &RestoreArguments) -> Result<Option<String>, Failure> {
+    let key_path = arguments.key.as_deref();
+    key_path
+        .map(|key_path| secret::read_text(key_path, PEM_BYTES_MAX))
+        .transpose()
+}
+
+fn json_upload(request: &impl serde::Serialize) -> UploadSource {
+    let json = serde_json::json!(request).to_string();
+    UploadSource {
+        len: Some(json.len() as u64),
+        reader: Box::new(io::Cursor::new(json)),
+    }
+}
+
+fn request_for_file(
+    file: &Path,
+    arguments: &RestoreArguments,
+) -> Result<(String, UploadSource), Failure> {
     let excluded_buckets = arguments.without.join(",");
-    let (source, public_keys) = open_decrypted(arguments)?;
+    let (source, public_keys) = open_decrypted(file, arguments.key.as_deref())?;
     let encrypted_to = public_keys.join(",");
 
     let query = [
@@ -337,7 +376,7 @@ fn request_for_file(arguments: &RestoreArguments) -> Result<(String, UploadSourc
             (!excluded_buckets.is_empty()).then_some(excluded_buckets.as_str()),
         ),
         ("hold_app", arguments.hold_app.then_some("true")),
-        ("bucket", arguments.bucket.as_deref()),
+        ("bucket", arguments.bucket.first().map(String::as_str)),
         ("as", arguments.called.as_deref()),
         ("without_app", arguments.without_app.then_some("true")),
     ];
@@ -349,15 +388,25 @@ pub async fn restore(
     arguments: &RestoreArguments,
     as_json: bool,
 ) -> CommandResult {
-    let (request_path, source) = if arguments.s3 || arguments.listed {
-        request_for_listed_backup(arguments)?
+    if let Some(at) = &arguments.at {
+        return to_time::restore(client, arguments, at, as_json).await;
+    }
+    if arguments.bucket.len() > 1 {
+        return Err(Failure::new(
+            Exit::Usage,
+            "only `--at` restores several buckets; give one `--bucket`",
+        ));
+    }
+
+    let file = arguments.file.as_deref().unwrap_or(Path::new(""));
+    let request = if arguments.s3 || arguments.listed {
+        request_for_listed_backup(file, arguments)?
     } else {
-        request_for_file(arguments)?
+        request_for_file(file, arguments)?
     };
 
-    let target_bucket = arguments.called.as_ref().or(arguments.bucket.as_ref());
     if arguments.replace
-        && let Some(name) = target_bucket
+        && let Some(name) = arguments.target_bucket()
     {
         prompt::confirm(
             &format!("This discards all changes of bucket `{name}` since the backup."),
@@ -365,7 +414,17 @@ pub async fn restore(
         )?;
     }
 
-    let restore_name = Some(target_bucket.cloned().unwrap_or_default());
+    run_restore(client, arguments, request, as_json).await
+}
+
+/// Sends a restore request, shows its progress and prints its report.
+async fn run_restore(
+    client: &Client,
+    arguments: &RestoreArguments,
+    (request_path, source): (String, UploadSource),
+    as_json: bool,
+) -> CommandResult {
+    let restore_name = Some(arguments.target_bucket().cloned().unwrap_or_default());
     let upload = FileUpload {
         request_path,
         source,
@@ -404,7 +463,7 @@ pub async fn restore(
         plural(stored, "value", "values"),
         buckets.join(", ")
     ));
-    if arguments.bucket.is_none() {
+    if arguments.bucket.is_empty() {
         output::note(format_args!(
             "{} and {} are back",
             plural(users, "user", "users"),

@@ -391,7 +391,7 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<backup::BackupsCommand>,
     },
-    /// Restore a backup, or one of its buckets
+    /// Restore a backup or the state of a time, in whole or in part
     Restore(backup::RestoreArguments),
     /// Put a restored cluster into production, and enable its outbound calls
     Promote,

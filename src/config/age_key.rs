@@ -23,6 +23,15 @@ pub enum AgeKey {
     PostQuantum(Box<pq::Recipient>),
 }
 
+impl std::fmt::Display for AgeKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::X25519(key) => key.fmt(f),
+            Self::PostQuantum(key) => key.fmt(f),
+        }
+    }
+}
+
 impl FromStr for AgeKey {
     type Err = &'static str;
 

@@ -386,8 +386,16 @@ pub(super) fn check_backup_interval(value: &str) -> Result<(), ValueError> {
     is_valid.then_some(()).ok_or(ValueError::BackupInterval)
 }
 
-pub(super) fn check_backup_count(value: &str) -> Result<(), ValueError> {
-    let is_valid = value.parse::<usize>().is_ok_and(|count| count > 0);
+pub(super) fn check_backup_increments(value: &str) -> Result<(), ValueError> {
+    let is_valid = value == "off" || (1000..=3_600_000).contains(&units::parse_duration_ms(value)?);
+    is_valid.then_some(()).ok_or(ValueError::IncrementInterval)
+}
+
+pub(super) fn check_backup_keep(value: &str) -> Result<(), ValueError> {
+    let is_valid = match value.parse::<usize>() {
+        Ok(count) => count > 0,
+        Err(_) => units::parse_duration_ms(value).is_ok_and(|span_ms| span_ms >= 3_600_000),
+    };
     is_valid
         .then_some(())
         .ok_or_else(|| ValueError::BackupCount {

@@ -3,8 +3,8 @@
 
 use crate::check;
 use crate::check::{
-    ValueError, accept_any_value, check_advertised_addresses, check_backup_count,
-    check_backup_interval, check_bool, check_connection_limit, check_host_names,
+    ValueError, accept_any_value, check_advertised_addresses, check_backup_increments,
+    check_backup_interval, check_backup_keep, check_bool, check_connection_limit, check_host_names,
     check_layout_commit, check_listen, check_log_filter, check_mail_relay, check_name,
     check_node_name, check_origins, check_outbound_allowlist, check_path, check_path_or_empty,
     check_peer_listen, check_size, check_support_key, check_tls_record_bytes,
@@ -23,7 +23,7 @@ pub(super) struct KeyDefinition {
 
 /// All configuration keys. Their values are not secret, except for a password or signature inside a
 /// URL.
-pub(super) const KEYS: [KeyDefinition; 74] = [
+pub(super) const KEYS: [KeyDefinition; 75] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -222,16 +222,23 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
     KeyDefinition {
         name: "backup_every",
         default: "1d",
-        help: "the time between two backups of a machine",
+        help: "the time between two full backups of a machine",
         is_reloadable: true,
         check: check_backup_interval,
     },
     KeyDefinition {
         name: "backup_keep",
         default: "7",
-        help: "how many of its backups a machine keeps",
+        help: "how far back the backups reach, such as 30d; or how many full backups a machine keeps",
         is_reloadable: true,
-        check: check_backup_count,
+        check: check_backup_keep,
+    },
+    KeyDefinition {
+        name: "backup_increments",
+        default: "1m",
+        help: "the time between two increments of a backup, or off",
+        is_reloadable: true,
+        check: check_backup_increments,
     },
     KeyDefinition {
         name: "update_keys",

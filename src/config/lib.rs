@@ -523,12 +523,37 @@ impl Config {
     pub fn backup_schedule<Dir>(&self, dir: Dir) -> Option<Schedule<Dir>> {
         let interval =
             Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
-        let retention_count = self.value("backup_keep").parse().ok()?;
+
+        // N backups reach back at least N - 1 intervals. Half an interval is left for backups that
+        // begin late.
+        let keep = self.value("backup_keep");
+        let (retention_count, retention_span) = match keep.parse::<usize>() {
+            Ok(count) => {
+                let intervals = u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
+                (
+                    count,
+                    interval
+                        .saturating_mul(intervals)
+                        .saturating_sub(interval / 2),
+                )
+            }
+            Err(_) => (
+                1,
+                Duration::from_millis(units::parse_duration_ms(keep).ok()?),
+            ),
+        };
         Some(Schedule {
             dir,
             interval,
             retention_count,
+            retention_span,
         })
+    }
+
+    /// The time between two increments of a backup. `None` if increments are off.
+    pub fn backup_increment_interval(&self) -> Option<Duration> {
+        let interval_ms = units::parse_duration_ms(self.value("backup_increments")).ok()?;
+        Some(Duration::from_millis(interval_ms))
     }
 
     /// The items of a comma-separated value.

@@ -52,6 +52,7 @@ pub const KEY_GROUPS: [KeyGroup; 14] = [
             "backup_space",
             "backup_every",
             "backup_keep",
+            "backup_increments",
             "backup_key",
             "backup_without",
         ],
@@ -183,7 +184,13 @@ pub fn not_shared_message(name: &str) -> String {
 pub fn required_level(key: &str, value: &str) -> FormatLevel {
     let is_plain_relay =
         key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
-    if is_plain_relay || ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) {
+    let is_backup_span = key == "backup_keep" && value.parse::<usize>().is_err();
+    let new_keys = [
+        "backup_increments",
+        "backup_s3_encryption",
+        "backup_s3_kms_key",
+    ];
+    if is_plain_relay || is_backup_span || new_keys.contains(&key) {
         FormatLevel::FOUR
     } else {
         FormatLevel::OLDEST
@@ -253,6 +260,7 @@ pub fn describe_change(key: &str, old_value: &str, new_value: &str) -> String {
         _ if [
             "backup_every",
             "backup_keep",
+            "backup_increments",
             "backup_key",
             "backup_space",
             "mail_weekly",

@@ -13,6 +13,7 @@ pub mod contacts;
 pub mod invites;
 pub mod labels;
 pub mod password;
+pub mod restore_to_time;
 pub mod running;
 pub mod shared;
 pub mod summary;

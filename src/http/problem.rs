@@ -442,6 +442,7 @@ impl Problem {
             // stored.
             NodeError::ImportInterrupted { source, .. }
             | NodeError::RestoreStopped(source)
+            | NodeError::RestoreStoppedAfter { source, .. }
             | NodeError::ImportUnfinished(source)
             | NodeError::ReplaceStopped(source)
             | NodeError::DeploymentStopped(source) => Self {

@@ -14,6 +14,8 @@
 //! before they paused. That quorum overlaps the read quorum, so some node of the read quorum has A
 //! in its frozen data.
 
+pub mod increment;
+mod listing;
 pub(crate) mod local;
 
 use std::sync::Arc;
@@ -33,6 +35,7 @@ use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
+use ringfort_runtime::peer_error::into_peer_response;
 use ringfort_runtime::random::random_u64;
 use ringfort_runtime::worker;
 
@@ -84,6 +87,14 @@ impl Keys {
                 .filter(|node| view.state.member(*node).is_some());
             let nodes: Vec<_> = members.filter(|node| self.0.cluster.is_up(*node)).collect();
             check_read_quorums(&view, &nodes)?;
+
+            // A hung node would prolong the pause of all others, so do without it if possible.
+            let mut responsive_nodes = nodes.clone();
+            responsive_nodes.retain(|node| !self.0.cluster.is_unresponsive(*node));
+            let nodes = match check_read_quorums(&view, &responsive_nodes) {
+                Ok(()) => responsive_nodes,
+                Err(_) => nodes,
+            };
 
             match self.try_snapshot(&view, nodes).await {
                 Err(_) if started_at.elapsed() < OPERATION_BUDGET => sleep(RETRY_DELAY).await,
@@ -249,6 +260,19 @@ impl Keys {
                     return self
                         .scan_rows(&snapshot.view, *request, Some(snapshot_id))
                         .await;
+                }
+                None => false,
+            },
+            SnapshotRequest::Increment(request) => match local_snapshots.get_and_renew(snapshot_id)
+            {
+                Some(snapshot) => {
+                    let store = Arc::clone(&self.0.store);
+                    let response = worker::run_blocking("listing changes", move || {
+                        Ok(Response::Increment(Box::new(
+                            snapshot.respond(&store, *request)?,
+                        )))
+                    });
+                    return into_peer_response(response.await);
                 }
                 None => false,
             },

@@ -8,6 +8,8 @@ use crate::Node;
 use futures_util::future::OptionFuture;
 use ringfort_admin::access::departure::DepartureProgress;
 use ringfort_apps::host::{AlarmPeriodStart, Host};
+use ringfort_backup::chain::check::CheckProgress;
+use ringfort_backup::chain::extend::{DirectoryIncrements, S3Increments};
 use ringfort_backup::scheduler::{AttemptHistory, LastCleanup};
 use ringfort_base::tasks::{self, Kind, WorkerState};
 use ringfort_base::tick;
@@ -58,6 +60,9 @@ pub fn start_service_workers(node: &Node) {
     spawn::<Option<AttemptHistory>>(node, &node.backups);
     spawn::<LastCleanup>(node, &node.backups);
     spawn::<()>(node, &node.backups);
+    spawn::<DirectoryIncrements>(node, &node.backups);
+    spawn::<S3Increments>(node, &node.backups);
+    spawn::<CheckProgress>(node, &node.backups);
     spawn(node, &node.s3_backups);
     spawn::<Option<_>>(node, &node.black_box);
 

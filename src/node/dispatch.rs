@@ -505,6 +505,10 @@ impl Node {
             DiagnosisQuery::BackupChunk { name, offset } => {
                 self.backups.handle_chunk_request(&name, offset).await
             }
+            DiagnosisQuery::BackupBases => json_response(&self.backups.local_bases().await),
+            DiagnosisQuery::BackupChain(base_name) => {
+                self.backups.handle_chain_request(&base_name).await
+            }
             DiagnosisQuery::FormResult { user, id } => {
                 json_response(&self.form_results.take_local(&user, &id))
             }

@@ -141,10 +141,12 @@ pub enum Code {
     CheckInFailing,
     /// Log lines were dropped, or the devices' last-seen times cannot be saved.
     LogDropped,
+    /// A file of a backup chain is damaged or missing.
+    BackupDamaged,
 }
 
 /// All codes, in the order of the enum.
-pub const ALL_CODES: [Code; 67] = [
+pub const ALL_CODES: [Code; 68] = [
     Code::Removed,
     Code::Twin,
     Code::ControlDiverged,
@@ -212,6 +214,7 @@ pub const ALL_CODES: [Code; 67] = [
     Code::ProgramOutdated,
     Code::CheckInFailing,
     Code::LogDropped,
+    Code::BackupDamaged,
 ];
 
 /// A bit set of codes, as sent in gossip. Each code has the same bit in all releases.
@@ -524,6 +527,7 @@ impl Code {
                 warning(26, "certificate_ends", "has a certificate that ends soon")
             }
             Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
+            Self::BackupDamaged => warning(68, "backup_damaged", "found a damaged backup"),
             Self::BackupMissing => warning(65, "backup_missing", "has no recent backup")
                 .caused_by(&[Self::BackupFailed]),
             Self::RestoredCopy => warning(
@@ -680,6 +684,7 @@ impl Code {
                 | Self::RequestsRefused
                 | Self::BackupFailed
                 | Self::BackupMissing
+                | Self::BackupDamaged
                 | Self::RestoredCopy
                 | Self::TaskFailing
                 | Self::MailFailing

@@ -43,6 +43,7 @@ mod audit_record;
 mod audit_text;
 mod buckets;
 pub mod bytes;
+pub mod chains;
 pub mod copy;
 pub mod credential;
 pub mod difference;
@@ -425,6 +426,7 @@ pub enum Command {
         digest: u64,
         command: Box<Self>,
     },
+    BackupChain(chains::ChainCommand),
 }
 
 impl Command {
@@ -551,6 +553,7 @@ impl State {
             Command::AddCacheInvalidationBucket => Ok(self.add_cache_invalidations_bucket()),
             Command::App(command) => self.apply_to_app(command),
             Command::Restore(command) => self.apply_to_restores(command),
+            Command::BackupChain(command) => self.apply_to_chains(command),
             Command::Hub(command) => Ok(self.apply_hub_command(command)),
             Command::Trust(command) => self.apply_to_trust(command),
             Command::IfUnchanged { digest, command } => self.apply_if_unchanged(digest, *command),

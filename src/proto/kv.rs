@@ -9,6 +9,7 @@ pub mod embed;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod forward;
+pub mod increment;
 pub mod index;
 pub mod key;
 pub mod map;

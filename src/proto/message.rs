@@ -23,6 +23,7 @@ use crate::cluster::exchange::MerkleRoot;
 use crate::cluster::merkle::{BucketTree, SearchScope};
 use crate::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::kv::causal::{Context, Dot};
+use crate::kv::increment::wire::{IncrementRequest, IncrementResponse};
 use crate::kv::index::{IndexRequest, IndexResponse};
 use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Condition, ReplaceScope, Stamp};
@@ -275,6 +276,7 @@ pub enum SnapshotRequest {
     KeepAlive,
     /// Discard the snapshot.
     Discard,
+    Increment(Box<IncrementRequest>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -388,6 +390,7 @@ pub enum Response {
     CallResult(Box<ObjectResponse>),
     Queue(Box<QueueResponse>),
     MerkleTrees(Vec<BucketTree>),
+    Increment(Box<IncrementResponse>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

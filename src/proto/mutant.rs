@@ -181,6 +181,20 @@ pub enum Mutant {
     /// While a bucket is first copied to a new sink, a strong key is read without running a
     /// proposal. So an unfinished earlier proposal stays undecided.
     SinkCopySkipsProposal,
+    /// After a restart, a node assigns sequence numbers that a backup's cursor has already passed.
+    ReuseSequenceNumbers,
+    /// A node accepts a cursor's position although its storage index has been replaced since.
+    TrustAnyPosition,
+    /// A tombstone is purged before an increment of the backup has saved the deletion.
+    PurgeAheadOfTheCursor,
+    /// An increment merges only the copies of a key that have changed.
+    MergeOnlyListedCopies,
+    /// An increment merges the copy of a node that does not count towards the read quorum.
+    MergeAnUnsyncedCopy,
+    /// An increment omits a key whenever some owner's copy is unchanged.
+    SkipAnyUnlistedKey,
+    /// A backup's cursor passes a copy that a later read quorum may miss.
+    PassAnUnreplicatedCopy,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -268,6 +268,12 @@ pub enum NodeError {
     /// The operation cannot be done as requested (HTTP 422). The text says why.
     #[error("{0}")]
     Unprocessable(String),
+    /// The restore of several buckets failed after it had completed some.
+    #[error("the restore is complete for {restored}; the next bucket failed: {source}")]
+    RestoreStoppedAfter {
+        restored: String,
+        source: Box<NodeError>,
+    },
     /// An import failed at this line of its input.
     #[error("{}", describe_interrupted_import(*line, source))]
     ImportInterrupted { line: u64, source: Box<NodeError> },

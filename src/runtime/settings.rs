@@ -87,6 +87,8 @@ pub struct Settings {
     pub local_backups: Option<Schedule>,
     /// The interval of automatic backups. It is set even if `local_backups` is `None`.
     pub backup_interval: Duration,
+    /// The time between two increments of an automatic backup. `None` if increments are off.
+    pub backup_increment_interval: Option<Duration>,
     /// The size limit of the default backup directory.
     pub backup_space_limit: DiskShare,
     pub s3_backups: Option<Schedule<s3::S3Folder>>,
@@ -427,6 +429,7 @@ fn compute_settings(
             .backup_schedule(())
             .map(|schedule| schedule.interval)
             .unwrap_or_default(),
+        backup_increment_interval: config.backup_increment_interval(),
         backup_space_limit: config.backup_space(),
         s3_backups: s3::S3Folder::from_config(&config, cluster_settings)
             .and_then(|folder| config.backup_schedule(folder)),

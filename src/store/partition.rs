@@ -61,6 +61,7 @@ mod removal;
 pub(crate) mod replay;
 pub mod salvage;
 pub mod scan;
+pub mod snapshot;
 pub mod summaries;
 #[cfg(test)]
 mod tests;

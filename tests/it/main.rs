@@ -59,6 +59,7 @@ mod backup {
     mod s3;
     mod schedule;
     mod stages;
+    mod to_time;
 }
 
 /// The console in Chromium. These tests fail without the tools that `tests/browser-tools` installs.
@@ -82,6 +83,7 @@ mod browser {
     mod queues;
     mod register;
     mod rescue;
+    mod restore;
     mod setup;
     mod sight;
     mod sign_on;

@@ -48,6 +48,7 @@ pub mod queues;
 pub mod receiver;
 pub mod register;
 pub mod rescue;
+pub mod s3;
 pub mod servers;
 pub mod settings;
 pub mod sinks;

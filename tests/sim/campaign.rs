@@ -277,6 +277,7 @@ pub fn mutant_named(name: &str) -> Option<Mutant> {
         .chain(STRONG_MUTANTS)
         .chain(MAP_MUTANTS)
         .chain(SITE_MUTANTS)
+        .chain(INCREMENT_MUTANTS)
         .chain(FILE_MUTANTS)
         .chain(QUEUE_MUTANTS)
         .chain(OUTBOX_MUTANTS.map(|(mutant, _)| mutant))
@@ -371,6 +372,17 @@ pub const MAP_MUTANTS: [Mutant; 5] = [
     Mutant::ForgetARemovedTotal,
     Mutant::ForwardTwice,
     Mutant::IgnoreABound,
+];
+
+/// Those that only the world of backup increments can catch.
+pub const INCREMENT_MUTANTS: [Mutant; 7] = [
+    Mutant::ReuseSequenceNumbers,
+    Mutant::TrustAnyPosition,
+    Mutant::PurgeAheadOfTheCursor,
+    Mutant::MergeOnlyListedCopies,
+    Mutant::MergeAnUnsyncedCopy,
+    Mutant::SkipAnyUnlistedKey,
+    Mutant::PassAnUnreplicatedCopy,
 ];
 
 /// Those that only a world with two sites can catch.

@@ -13,6 +13,7 @@ mod disk;
 pub mod duel;
 mod faults;
 mod history;
+pub mod increments;
 mod io;
 mod lineage;
 mod log;
@@ -31,8 +32,8 @@ mod world;
 
 pub use campaign::{ALL_MUTANTS, Campaign, fault_named, mutant_named, promise_named, yardstick};
 pub use campaign::{
-    FILE_MUTANTS, LOG_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS,
-    SITE_MUTANTS, STRONG_MUTANTS,
+    FILE_MUTANTS, INCREMENT_MUTANTS, LOG_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS,
+    QUEUE_MUTANTS, SITE_MUTANTS, STRONG_MUTANTS,
 };
 pub use check::Promise;
 pub use faults::Fault;

@@ -1,9 +1,10 @@
 //! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault
 //! NAME]... [--calm] [--watched | --sinks | --strong | --maps | --files | --objects | --queues |
-//! --duels | --sites] [--trace]`: one seed to look at, or many; `--calm` has no fault and many
+//! --duels | --sites | --increments] [--trace]`: one seed to look at, or many; `--calm` has no fault and many
 //! devices; `--watched` adds a caching program to each node; `--sinks` adds a change log and lost
 //! disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`; `--maps` has
-//! records and a strong field; `--files` has uploads and sweepers; `--sites` runs `sites.rs`.
+//! records and a strong field; `--files` has uploads and sweepers; `--sites` runs `sites.rs`, and
+//! `--increments` runs `increments.rs`.
 //! `--strong --sinks` together have outboxes; `--late-copies` cuts nodes off just after they have
 //! applied a write.
 
@@ -30,6 +31,7 @@ fn main() -> ExitCode {
     let mut queues = false;
     let mut duels = false;
     let mut sites = false;
+    let mut increments = false;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let flags = [
@@ -43,6 +45,7 @@ fn main() -> ExitCode {
             ("--queues", &mut queues),
             ("--duels", &mut duels),
             ("--sites", &mut sites),
+            ("--increments", &mut increments),
             ("--calm", &mut calm),
             ("--late-copies", &mut late_copies),
         ];
@@ -63,22 +66,21 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --files, --objects, --queues, --duels, --sites, --trace"
+                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --files, --objects, --queues, --duels, --sites, --increments, --trace"
             );
             return ExitCode::from(64);
         }
     }
+    let seeds = seed.map_or(from..from + count, |seed| seed..seed + 1);
     if sites {
-        let mut counts = ringfort_sim::sites::Counts::default();
-        let mut seeds = seed.map_or(from..from + count, |seed| seed..seed + 1);
-        let ended = seeds.try_for_each(|seed| ringfort_sim::sites::run(seed, mutant, &mut counts));
-        println!(
-            "{}",
-            ended
-                .as_ref()
-                .map_or_else(String::clone, |()| format!("no violation: {counts:?}"))
-        );
-        return verdict(ended.is_ok());
+        return run_seeds(seeds, |seed, counts| {
+            ringfort_sim::sites::run(seed, mutant, counts)
+        });
+    }
+    if increments {
+        return run_seeds(seeds, |seed, counts| {
+            ringfort_sim::increments::run(seed, mutant, counts)
+        });
     }
     if duels {
         let answered = (from..from + count)
@@ -119,6 +121,20 @@ fn main() -> ExitCode {
     let campaign = Campaign::like(&plan, count);
     println!("{}", campaign.describe());
     verdict(campaign.violation.is_none())
+}
+
+/// Runs a world until a seed breaks its promise, and prints that or else the counts.
+fn run_seeds<C: Default + std::fmt::Debug>(
+    mut seeds: std::ops::Range<u64>,
+    run: impl Fn(u64, &mut C) -> Result<(), String>,
+) -> ExitCode {
+    let mut counts = C::default();
+    let result = seeds.try_for_each(|seed| run(seed, &mut counts));
+    match &result {
+        Ok(()) => println!("no violation: {counts:?}"),
+        Err(broken) => println!("{broken}"),
+    }
+    verdict(result.is_ok())
 }
 
 /// 3 = a check failed, as everywhere in the product.

@@ -8,8 +8,8 @@ use ringfort_sim::{
     run, tasks, yardstick,
 };
 use ringfort_sim::{
-    FILE_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS, SITE_MUTANTS, Stall,
-    Step, find_flaw, sites,
+    FILE_MUTANTS, INCREMENT_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS,
+    SITE_MUTANTS, Stall, Step, find_flaw, increments, sites,
 };
 
 /// Seeds within which a mutant has to be caught.
@@ -178,6 +178,13 @@ fn every_mutant_is_caught() {
         | Mutant::LogUnchosenVersions
         | Mutant::TrimUnloggedVersions
         | Mutant::SinkCopySkipsProposal
+        | Mutant::ReuseSequenceNumbers
+        | Mutant::TrustAnyPosition
+        | Mutant::PurgeAheadOfTheCursor
+        | Mutant::MergeOnlyListedCopies
+        | Mutant::MergeAnUnsyncedCopy
+        | Mutant::SkipAnyUnlistedKey
+        | Mutant::PassAnUnreplicatedCopy
         | Mutant::PurgeWithAnOutbox
         | Mutant::NotifyBeforeQuorum => panic!("{mutant:?} has a test of its own"),
     };
@@ -535,6 +542,36 @@ fn every_mutant_of_sites_is_caught() {
     for mutant in SITE_MUTANTS {
         let is_caught =
             |seed| sites::run(seed, Some(mutant), &mut sites::Counts::default()).is_err();
+        assert!((0..MUTANT_SEEDS).any(is_caught), "{mutant:?} is not caught");
+    }
+}
+
+#[test]
+fn a_backup_chain_holds_every_committed_change() {
+    let mut counts = increments::Counts::default();
+    for seed in 0..200 {
+        increments::run(seed, None, &mut counts).unwrap_or_else(|broken| panic!("{broken}"));
+    }
+
+    let all = [
+        counts.bases,
+        counts.increments_without_a_node,
+        counts.held_cursors,
+        counts.skipped_keys,
+        counts.purges,
+        counts.delayed_purges,
+        counts.crashes,
+        counts.lost_disks,
+        counts.handoffs,
+    ];
+    assert!(all.iter().all(|count| *count >= 200), "{counts:?}");
+}
+
+#[test]
+fn every_mutant_of_increments_is_caught() {
+    for mutant in INCREMENT_MUTANTS {
+        let is_caught =
+            |seed| increments::run(seed, Some(mutant), &mut increments::Counts::default()).is_err();
         assert!((0..MUTANT_SEEDS).any(is_caught), "{mutant:?} is not caught");
     }
 }

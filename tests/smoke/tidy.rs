@@ -25,7 +25,7 @@ const LAYERS: [(&str, &str); 24] = [
     ),
     (
         "backup",
-        "base config features kv net observe proto runtime store transfer",
+        "base config control features kv net observe proto runtime store transfer",
     ),
     ("engine", ""),
     (
@@ -381,7 +381,9 @@ fn one_function_mints_versions() {
 #[test]
 fn one_path_writes_the_storage_index() {
     let writes = |text: &str| {
-        text.contains("apply_shared(") || (text.contains("Change {") && text.contains("::index::"))
+        // A `ListedChange` only reports a change to a backup.
+        let builds_change = text.replace("ListedChange {", "").contains("Change {");
+        text.contains("apply_shared(") || (builds_change && text.contains("::index::"))
     };
     let is_candidate =
         |file: &str| !file.starts_with("src/store/index") && !file.ends_with("tests.rs");

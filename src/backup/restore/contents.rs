@@ -302,6 +302,15 @@ impl Contents {
             | Record::Archives {}
             | Record::Abandoned {} => self.extend_last_bucket(line_range.end),
             Record::Version(_) | Record::End(_) => {}
+            Record::Increment(_)
+            | Record::Definitions(_)
+            | Record::Rows { .. }
+            | Record::HighestVersions(_)
+            | Record::Delivered(_) => {
+                return Err(refusal_error(
+                    "this file is an increment, which holds only changes; restore its time with `ringfort restore --at`",
+                ));
+            }
         }
         Ok(())
     }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use super::{Restore, RestoreOptions, RestoreReport};
 use crate::format::BucketHeader;
-use crate::refusal_error;
-use ringfort_base::message;
+use crate::{Backups, refusal_error};
+use ringfort_base::{message, time};
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::orphans::is_recovered_bucket;
 use ringfort_proto::control::replace::staging_bucket_name;
@@ -123,6 +123,33 @@ pub(super) fn adopt_existing_definition(
 pub(super) fn inherited_min_timestamp_ms(state: &State, name: &str) -> Option<u64> {
     let min_timestamp = state.timestamp_floor(state.buckets.get(name)?.id)?;
     Some((min_timestamp.0 >> 16).saturating_add(TIMESTAMP_MARGIN_MS))
+}
+
+impl Backups {
+    /// Saves the present content of a closed bucket in an increment, and returns a note on how to
+    /// undo its replacement. A failure does not stop the restore, because the bucket may be
+    /// unreadable. `None` if the backups have no increments, or omit this bucket.
+    pub(super) async fn save_before_replacing(&self, name: &str) -> Option<String> {
+        if self.excluded_buckets().contains(name) {
+            return None;
+        }
+
+        let key_option = if self.configuration.current().backup_keys.is_empty() {
+            ""
+        } else {
+            " --key KEY_FILE"
+        };
+        Some(match self.save_increment_now().await.transpose()? {
+            Ok(at_ms) => format!(
+                "to undo this, run `ringfort restore --at {} --bucket {name} --replace{key_option}`",
+                time::rfc3339(at_ms)
+            ),
+            Err(error) => format!(
+                "the last writes to `{name}` before this restore are in no increment: {}",
+                message::cause(&error)
+            ),
+        })
+    }
 }
 
 impl Restore {

@@ -41,7 +41,9 @@ pub enum BackgroundRestore {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum ChunkError {
+pub(crate) enum ChunkError {
+    #[error(transparent)]
+    Local(#[from] NodeError),
     #[error(transparent)]
     Query(#[from] QueryError),
     #[error(transparent)]
@@ -56,6 +58,15 @@ pub(crate) async fn fetch_and_run(
     prepare_restore: impl Future<Output = Result<Restore, NodeError>>,
     progress_tx: mpsc::Sender<ImportProgress>,
 ) -> Result<RestoreReport, NodeError> {
+    let restore = with_keep_alive(prepare_restore, &progress_tx).await?;
+    Box::pin(restore.run(progress_tx)).await
+}
+
+/// Sends empty progress events while `work` runs. Stops if the receiver is dropped.
+pub(super) async fn with_keep_alive<T>(
+    work: impl Future<Output = Result<T, NodeError>>,
+    progress_tx: &mpsc::Sender<ImportProgress>,
+) -> Result<T, NodeError> {
     let keep_alive = async {
         while progress_tx
             .send(ImportProgress::Progress { done: 0, rows: 0 })
@@ -66,11 +77,10 @@ pub(crate) async fn fetch_and_run(
         }
     };
 
-    let restore = tokio::select! {
-        restore = Box::pin(prepare_restore) => restore?,
-        () = keep_alive => return Err(NodeError::Unconfirmed),
-    };
-    Box::pin(restore.run(progress_tx)).await
+    tokio::select! {
+        result = Box::pin(work) => result,
+        () = keep_alive => Err(NodeError::Unconfirmed),
+    }
 }
 
 /// Runs a restore and discards its progress events.
@@ -138,39 +148,32 @@ impl Backups {
     /// Responds to a peer's [`DiagnosisQuery::BackupChunk`] with one chunk of a backup, in base64.
     /// The chunk is empty at the end of the file.
     pub async fn handle_chunk_request(&self, name: &str, offset: u64) -> DiagnosisResponse {
-        let read_chunk = async {
-            let mut file = self
-                .open_local_backup(name)
-                .await?
-                .ok_or_else(|| Reason::NotFound.because("no such backup"))?;
-            worker::run_blocking_io("reading a backup", move || {
-                let mut chunk = Vec::new();
-                let read_result = file
-                    .seek(SeekFrom::Start(offset))
-                    .and_then(|_| file.take(CHUNK_BYTES).read_to_end(&mut chunk));
-                read_result.map(|_| codec::base64(&chunk))
-            })
-            .await
-        };
-        read_chunk.await.map_or_else(
-            |error| DiagnosisResponse::Refused(error.to_string()),
-            |chunk| json_response(&chunk),
-        )
+        match self.read_local_chunk(name, offset).await {
+            Ok(chunk) => json_response(&codec::base64(&chunk)),
+            Err(error) => DiagnosisResponse::Refused(error.to_string()),
+        }
+    }
+
+    async fn read_local_chunk(&self, name: &str, offset: u64) -> Result<Vec<u8>, NodeError> {
+        let file = self.open_local_backup(name).await?;
+        let mut file = file.ok_or_else(|| Reason::NotFound.because("no such backup"))?;
+        worker::run_blocking_io("reading a backup", move || {
+            let mut chunk = Vec::new();
+            file.seek(SeekFrom::Start(offset))?;
+            file.take(CHUNK_BYTES).read_to_end(&mut chunk)?;
+            Ok(chunk)
+        })
+        .await
     }
 
     /// Opens the backup `name` in this machine's configured or default backup directory. `None` if
     /// there is no such backup.
     pub(crate) async fn open_local_backup(&self, name: &str) -> Result<Option<File>, NodeError> {
-        // Accept only the file name of a backup, to prevent path traversal and access to other
+        // Accept only the name of a backup or an increment, to prevent path traversal and access to other
         // files.
-        let is_backup_name = backup::parse_start_ms(name).is_some() && !name.contains('/');
-        // Also search the default backup directory inside the data directory. Its backups remain
-        // for a while after an admin has configured another destination.
-        let dirs = self
-            .schedule()
-            .map(|schedule| schedule.dir)
-            .into_iter()
-            .chain([self.default_path()]);
+        let is_backup_name = (backup::parse_start_ms(name).is_some() && !name.contains('/'))
+            || backup::chain_files::is_chain_file(name);
+        let dirs = self.local_dirs().into_iter();
         let paths: Vec<_> = if is_backup_name {
             dirs.map(|dir| dir.join(name)).collect()
         } else {
@@ -218,7 +221,7 @@ impl Backups {
         let fetch_chunks = async move {
             let mut offset = 0;
             loop {
-                let chunk = self.request_chunk(node, name, offset).await;
+                let chunk = self.fetch_chunk(node, name, offset).await;
                 let chunk = chunk.map_err(|why| {
                     refusal_error(format!("{} cannot send it: {why}", source_machine.machine))
                 })?;
@@ -232,12 +235,17 @@ impl Backups {
         tokio::try_join!(biased; fetch_chunks, self.disk.spool_to_file(body)).map(|((), file)| file)
     }
 
-    async fn request_chunk(
+    /// Reads a chunk of a file in the backup directory of any machine. It is empty at the end.
+    pub(crate) async fn fetch_chunk(
         &self,
         node: NodeId,
         name: &str,
         offset: u64,
     ) -> Result<Vec<u8>, ChunkError> {
+        if node == self.cluster.identity.node {
+            return Ok(self.read_local_chunk(name, offset).await?);
+        }
+
         let query = DiagnosisQuery::BackupChunk {
             name: name.to_owned(),
             offset,

@@ -110,6 +110,28 @@ impl<'r> Request<'r> {
             timeout: RESPONSE_TIMEOUT,
         }
     }
+
+    /// A request that stores `body`. It sends an MD5 checksum, because the signature does not cover
+    /// the body. A bucket with S3 Object Lock also requires the checksum.
+    async fn put(
+        name: &'r str,
+        query: &'r [(&'r str, &'r str)],
+        body: Bytes,
+    ) -> Result<Self, S3Error> {
+        let hash_result = worker::run_blocking("hashing a part", move || {
+            Ok((codec::base64(&Md5::digest(&body)), body))
+        });
+        let (md5, body) = hash_result
+            .await
+            .map_err(|error| S3Error::permanent(error.to_string()))?;
+        Ok(Self {
+            headers: vec![("content-md5", md5)],
+            timeout: RESPONSE_TIMEOUT
+                + Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_S_MIN),
+            body,
+            ..Self::new(Method::Put, Some(name), query)
+        })
+    }
 }
 
 /// The backoff between the attempts of one request.
@@ -261,25 +283,11 @@ impl Client {
         part_number: usize,
         body: Bytes,
     ) -> Result<String, S3Error> {
-        // Send an MD5 checksum, because the signature does not cover the body. A bucket with S3
-        // Object Lock also requires the checksum.
-        let hash_result = worker::run_blocking("hashing a part", move || {
-            Ok((codec::base64(&Md5::digest(&body)), body))
-        })
-        .await;
-        let (md5, body) = hash_result.map_err(|error| S3Error::permanent(error.to_string()))?;
-
         let query = [
             ("partNumber", &*part_number.to_string()),
             ("uploadId", &upload.id),
         ];
-        let request = Request {
-            headers: vec![("content-md5", md5)],
-            timeout: RESPONSE_TIMEOUT
-                + Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_S_MIN),
-            body,
-            ..Request::new(Method::Put, Some(&upload.name), &query)
-        };
+        let request = Request::put(&upload.name, &query, body).await?;
         let (headers, _) = self.send_with_retries(&request).await?;
         header_text(&headers, header::ETAG.as_str())
             .map(str::to_owned)
@@ -373,14 +381,17 @@ impl Client {
         }
 
         let marker_name = format!("{}{DAMAGED_SUFFIX}", object.name);
-        let mut headers = vec![("content-md5", codec::base64(&Md5::digest([])))];
-        headers.extend(self.encryption_headers());
-        self.send_with_retries(&Request {
-            headers,
-            ..Request::new(Method::Put, Some(&marker_name), &[])
-        })
-        .await
-        .map(drop)
+        self.put(&marker_name, Bytes::new()).await
+    }
+
+    /// Stores an object with a single request.
+    pub async fn put(&self, name: &str, body: Bytes) -> Result<(), S3Error> {
+        let mut request = Request::put(name, &[], body).await?;
+        request.headers.extend(self.encryption_headers());
+        let result = self.send_with_retries(&request).await;
+        result
+            .map(drop)
+            .map_err(|error| error.explain_denial("s3:PutObject"))
     }
 
     pub async fn abort_upload(&self, upload: &MultipartUpload) -> Result<(), S3Error> {

@@ -41,6 +41,14 @@ pub(super) struct Object {
 }
 
 impl Object {
+    pub fn visible(name: String, bytes: u64) -> Self {
+        Self {
+            name,
+            bytes,
+            ..Self::default()
+        }
+    }
+
     /// The `versionId` query parameter for reading a hidden object. `None` for a visible object,
     /// because reading by version id needs an extra permission.
     pub fn version_query(&self) -> Option<(&str, &str)> {
@@ -169,7 +177,7 @@ impl Client {
         })
     }
 
-    async fn list_visible(&self) -> Result<Vec<Object>, S3Error> {
+    pub async fn list_visible(&self) -> Result<Vec<Object>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
         let mut objects = Vec::new();
         let mut continuation_token = None::<String>;

@@ -52,7 +52,12 @@ impl S3Backups {
     ) -> Result<(), S3Error> {
         let mut result = Ok(());
         for object in backups_to_prune(schedule, &self.this_cluster_backups(listing), new_backup) {
-            result = result.and(client.delete(listing, object).await);
+            // The base goes last, because the increments are found only through its name.
+            let delete = async {
+                client.delete_increments(&object.name).await?;
+                client.delete(listing, object).await
+            };
+            result = result.and(Box::pin(delete).await);
         }
         result
     }

@@ -10,20 +10,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
-use futures_util::future::try_join;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::client::{Client, MultipartUpload};
 use super::objects::Listing;
+use super::upload::{PartSplitter, part_bytes};
 use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD, trial};
-use crate::backup_io_error;
 use ringfort_base::time;
+use ringfort_proto::control::chains::Destination;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
-use ringfort_proto::kv::backup::{ENCRYPTED_SUFFIX, SavedBackup, Schedule};
+use ringfort_proto::kv::backup::{self, ENCRYPTED_SUFFIX, SavedBackup, Schedule};
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
-use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 use ringfort_runtime::settings::Settings;
@@ -47,16 +45,6 @@ const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
 /// this age, which is far longer than the test's timeout.
 const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
-/// The minimum part size of a multipart upload. S3 requires at least 5 MiB, and accepts at most
-/// 10,000 parts, so a large backup needs larger parts. Some servers require all parts to have the
-/// same size, so the size is chosen in advance from the backup's estimated size. It grows during
-/// the upload only if that estimate was far too low.
-const PART_BYTES_MIN: u64 = 8 * 1024 * 1024;
-const TARGET_PART_COUNT: u64 = 5000;
-/// After this many parts, the part size doubles every [`PARTS_PER_DOUBLING`] parts.
-const PARTS_BEFORE_GROWTH: usize = 7000;
-const PARTS_PER_DOUBLING: usize = 600;
-
 /// The upload state that a node reports to its peers.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct UploadAnnouncement {
@@ -71,12 +59,6 @@ pub struct UploadAnnouncement {
     /// soon as there is a newer backup.
     #[serde(default)]
     pub prune_failure: Option<String>,
-}
-
-/// The part size for uploading a backup, given the backup's size before compression.
-pub(super) fn part_bytes(uncompressed_bytes: u64) -> usize {
-    usize::try_from(PART_BYTES_MIN.max(uncompressed_bytes / TARGET_PART_COUNT))
-        .unwrap_or(usize::MAX)
 }
 
 /// The state that carries over from one check for a due backup to the next.
@@ -148,9 +130,14 @@ impl S3Backups {
         backup_times: impl IntoIterator<Item = u64>,
     ) -> bool {
         let now_ms = self.backups.cluster.earliest_time_ms();
+        let skipped_backup_ms = self
+            .is_idle(schedule, now_ms)
+            .then(|| schedule.last_scheduled_ms(now_ms, (0, 1)));
+        let needs_base = self.backups.needs_base(Destination::S3);
         let mut status = self.status.lock();
         let known_times = backup_times
             .into_iter()
+            .chain(skipped_backup_ms)
             .chain([status.announcement.newest_backup_ms]);
         let newest_ms = schedule.newest_backup_ms(known_times, now_ms).unwrap_or(0);
         self.backups.coverage.record_upload(newest_ms);
@@ -162,7 +149,21 @@ impl S3Backups {
             status.announcement.prune_failure = None;
             status.record_success();
         }
-        is_due
+        is_due || needs_base
+    }
+
+    /// Whether nothing has changed since the newest backup, so that the next one can be skipped. A
+    /// backup is not kept beyond the retention period this way, because a lifecycle rule of the
+    /// bucket may delete it then.
+    fn is_idle(&self, schedule: &Schedule<S3Folder>, now_ms: u64) -> bool {
+        let state = self.backups.control.state();
+        let Some((_, chain, tip)) = state.sections.backup_chains.active(Destination::S3) else {
+            return false;
+        };
+        let base_ms = backup::parse_start_ms(&tip.base_name).unwrap_or(0);
+        tip.increment_bytes == 0
+            && now_ms < chain.current_at_ms + time::millis(schedule.interval / 4)
+            && now_ms < base_ms + time::millis(schedule.retention_span)
     }
 
     async fn upload_if_due(
@@ -339,19 +340,14 @@ impl S3Backups {
     async fn upload(&self, client: &Client) -> Result<(SavedBackup, Listing), NodeError> {
         let cluster = &self.backups.cluster;
         let started_at_ms = cluster.earliest_time_ms();
-        let backup = self.backups.start_automatic_backup().await?;
+        let (backup, chain) = self.backups.start_automatic_backup(Destination::S3).await?;
         let part_bytes = part_bytes(backup.uncompressed_bytes);
-        let mut parts = PartSplitter {
-            chunks: backup.chunks,
-            chunk_remainder: Bytes::new(),
-            part_bytes,
-            emitted_part_count: 0,
-        };
+        let mut parts = PartSplitter::new(backup.chunks, part_bytes);
 
         // Read the first part before choosing the object's name, because the name records whether
         // the backup contains values. A backup that fills a whole part is assumed to contain
         // values.
-        let mut part = parts.next().await?;
+        let part = parts.next().await?;
         let summary = SavedBackup {
             started_at_ms,
             has_values: backup.has_values.get().is_some() || part.len() == part_bytes,
@@ -364,63 +360,26 @@ impl S3Backups {
         let upload: MultipartUpload = client.create_upload(&name.to_string()).await?;
         *self.unfinished_upload.lock() = Some((client.folder.clone(), upload.clone()));
 
-        let mut etags = Vec::new();
-        let mut uploaded_bytes = 0;
-        while !part.is_empty() {
-            uploaded_bytes += part.len() as u64;
-            let upload_part =
-                async { Ok(client.upload_part(&upload, etags.len() + 1, part).await?) };
-            let (etag, next_part) = try_join(upload_part, parts.next()).await?;
-            etags.push(etag);
-            part = next_part;
-        }
-
-        let (listing, _) = client
-            .complete_upload(&upload, &etags, uploaded_bytes)
-            .await?;
+        let listing = parts.upload_all(client, &upload, part).await?;
         *self.unfinished_upload.lock() = None;
-        tracing::info!(
-            name = upload.name,
-            bytes = uploaded_bytes,
-            "a backup was uploaded"
-        );
-        Ok((summary, listing))
-    }
-}
+        let bytes = parts.digest.bytes;
+        tracing::info!(name = upload.name, bytes, "a backup was uploaded");
 
-/// Cuts a backup into the parts of an upload.
-struct PartSplitter {
-    chunks: BodyChunks,
-    chunk_remainder: Bytes,
-    part_bytes: usize,
-    emitted_part_count: usize,
-}
-
-impl PartSplitter {
-    /// The next part, which is empty at the end of the backup.
-    async fn next(&mut self) -> Result<Bytes, NodeError> {
-        let size = self.part_bytes
-            << self
-                .emitted_part_count
-                .saturating_sub(PARTS_BEFORE_GROWTH)
-                .div_ceil(PARTS_PER_DOUBLING);
-        self.emitted_part_count += 1;
-
-        let mut part = BytesMut::with_capacity(size);
-        while part.len() < size {
-            if self.chunk_remainder.is_empty() {
-                let Some(chunk) = self.chunks.recv().await else {
-                    break;
-                };
-                self.chunk_remainder = chunk.map_err(backup_io_error)?;
-            }
-            part.extend_from_slice(
-                &self
-                    .chunk_remainder
-                    .split_to(self.chunk_remainder.len().min(size - part.len())),
-            );
+        if let Some(chain) = chain {
+            let at_ms = chain.at_ms();
+            let create_chain = async {
+                Ok(client
+                    .create_chain(&upload.name, at_ms, &parts.digest)
+                    .await?)
+            };
+            Box::pin(self.backups.complete_chain(
+                chain,
+                (upload.name.clone(), bytes),
+                create_chain,
+            ))
+            .await;
         }
-        Ok(part.freeze())
+        Ok((summary, listing))
     }
 }
 

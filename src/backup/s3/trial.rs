@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::client::Client;
 use super::error::S3Error;
-use super::scheduler::part_bytes;
+use super::upload::part_bytes;
 use super::{S3Backups, SHORT_RETRY_PERIOD, read_first_bytes};
 use ringfort_base::time::WallTime;
 use ringfort_base::units;

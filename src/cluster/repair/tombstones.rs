@@ -334,6 +334,7 @@ impl Repair {
                 | Response::Queue(_)
                 | Response::MerkleTrees(_)
                 | Response::Index(_)
+                | Response::Increment(_)
                 | Response::Task(_) => {
                     // The peer may have refused because its purge floor (see `persist_purge_floor`)
                     // is higher. Adopt that floor, so that the next attempt proposes a higher one.
@@ -377,6 +378,7 @@ impl Repair {
                     && purge::may_have_running_proposal(&object, WallTime::now().as_millis()))
                 && purge::may_purge(&object, op_expiry_clock(), removal_time)
                 && view.tombstone_retention_left_ms(&row.key, &object, removal_time) == 0
+                && self.is_backed_up(&row.key, object.fingerprint())
             {
                 page.tombstones
                     .push((row.key.clone(), object.fingerprint()));
@@ -539,7 +541,8 @@ impl Repair {
         match newest_object {
             Some(object) if is_owned => {
                 let agrees = store.has_durable_fingerprint(key, fingerprint)
-                    && purge::may_purge(&object, op_expiry_clock(), self.clock.time_for_removal());
+                    && purge::may_purge(&object, op_expiry_clock(), self.clock.time_for_removal())
+                    && self.is_backed_up(key, fingerprint);
                 if agrees {
                     *highest_timestamp = object.highest_stamp().max(*highest_timestamp);
                 }
@@ -548,6 +551,19 @@ impl Repair {
             Some(_) => false,
             None => !is_owned,
         }
+    }
+
+    /// Whether every backup chain has saved this tombstone. If the tombstone were purged earlier, a
+    /// restore would bring the deleted value back. May block on disk I/O.
+    fn is_backed_up(&self, key: &IndexKey, fingerprint: u64) -> bool {
+        let state = self.control.state();
+        let positions = state
+            .sections
+            .backup_chains
+            .positions_of(self.cluster.identity.node);
+        self.store
+            .is_behind_cursors(key, fingerprint, positions)
+            .is_ok_and(|is_behind| is_behind)
     }
 
     /// Handles the second phase of a purge: removes the tombstones from this owner, after all

@@ -122,7 +122,9 @@ pub(crate) enum ValueError {
     S3KmsKey,
     #[error("must be ten minutes at least")]
     BackupInterval,
-    #[error("`{value}` is not a number from 1 on")]
+    #[error("must be from 1s to 1h, or off")]
+    IncrementInterval,
+    #[error("`{value}` is neither a time from 1h on, such as 30d, nor a number from 1 on")]
     BackupCount { value: String },
     #[error("must have at most 63 characters A-Z a-z 0-9 . _ -")]
     Name,

@@ -53,6 +53,7 @@ pub fn manual_url(code: Code) -> &'static str {
         }
         Code::BackupFailed
         | Code::BackupMissing
+        | Code::BackupDamaged
         | Code::RestoredCopy
         | Code::RestoreUnfinished
         | Code::SourceFailed

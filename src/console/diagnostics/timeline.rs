@@ -2,6 +2,7 @@
 //! machine shows the alarms and events of the whole cluster. The filters are in the URL.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use askama::Template;
 use axum::extract::State;
@@ -9,10 +10,13 @@ use axum::http::Uri;
 use ringfort_base::search::Phrase;
 use ringfort_base::time;
 use ringfort_http::query::bad_parameter;
+use ringfort_proto::access::scope::Need;
 use ringfort_proto::alarm_code::Code;
+use ringfort_proto::control::State as ControlState;
 
 use crate::alarms::AlarmView;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
+use crate::settings::restore_to_time;
 use crate::show::Prose;
 use crate::{alarms, page, show};
 use ringfort_base::id::NodeId;
@@ -165,6 +169,14 @@ impl TimelineFilterForm {
 struct TimelinePage {
     page: Page,
     view: TimelineView,
+    /// The control state, if the user may restore backups.
+    state_for_restores: Option<Arc<ControlState>>,
+}
+
+impl TimelinePage {
+    fn restore_url(&self, entry: &EntryView) -> Option<String> {
+        restore_to_time::url_before(entry, self.state_for_restores.as_ref()?)
+    }
 }
 
 struct TimelineView {
@@ -319,6 +331,10 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     page::render(&TimelinePage {
         page,
         view: load_view(&node, form).await,
+        state_for_restores: context
+            .caller
+            .may(Need::Admin)
+            .then(|| node.control.state()),
     })
 }
 

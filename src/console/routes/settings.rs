@@ -1,8 +1,8 @@
 //! The routes for settings, users, device fleets, the hosted app and the manual.
 
 use crate::settings::{
-    audit, backups, certificates, invites, labels, password, running, shared, tokens, updates,
-    users,
+    audit, backups, certificates, invites, labels, password, restore_to_time, running, shared,
+    tokens, updates, users,
 };
 use crate::{app, devices, fleets, manual, settings, theme};
 use ringfort_http::route::Route;
@@ -258,6 +258,18 @@ pub(super) fn routes() -> Vec<Route> {
             Need::Admin,
             "Restore a backup",
             backups::restore,
+        ),
+        Route::get(
+            restore_to_time::PATH,
+            Need::Admin,
+            "Find the saved moment for a time",
+            restore_to_time::show,
+        ),
+        Route::post(
+            restore_to_time::PATH,
+            Need::Admin,
+            "Restore to a time",
+            restore_to_time::restore,
         ),
         Route::post(
             "/settings/backups/promote",

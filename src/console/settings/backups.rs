@@ -7,6 +7,7 @@ use crate::form::Form;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
+use ringfort_backup::chain::catalog::RestorableSpan;
 use ringfort_backup::coverage::{CoverageState, CoverageView};
 use ringfort_backup::view::MachineBackups;
 
@@ -42,6 +43,7 @@ pub(super) struct BackupsPage {
     s3_notes: Vec<String>,
     /// Whether the cluster has a recent backup.
     coverage: CoverageView,
+    spans: Vec<RestorableSpan>,
     has_restore_result: bool,
     /// Set while this cluster is a copy that was restored from another cluster's backup. Cleared
     /// when an admin promotes the copy to replace the original cluster.
@@ -63,9 +65,10 @@ impl BackupsPage {
     pub(super) async fn load(node: &Node, context: &RequestContext, forms: SettingsForms) -> Self {
         // `cluster_status` also returns the unresponsive machines. Ignore them, because the
         // settings forms on this page already list them.
-        let ((machines, _), s3_result) = tokio::join!(
+        let ((machines, _), s3_result, spans) = tokio::join!(
             node.backups.cluster_status(),
-            Box::pin(node.s3_backups.list())
+            Box::pin(node.s3_backups.list()),
+            Box::pin(node.backups.restorable_spans())
         );
         let (listing, s3_failure) = match s3_result {
             Ok(listing) => (listing, node.s3_backups.upload_failure()),
@@ -78,6 +81,7 @@ impl BackupsPage {
         Self {
             s3_backups,
             coverage: node.backups.coverage(),
+            spans: spans.spans,
             s3_failure,
             s3_notes: s3_notes.unwrap_or_default(),
             has_restore_result: matches!(

@@ -120,7 +120,7 @@ pub static GROUPS: [GroupLabel; 14] = [
 ];
 
 /// The key, label and hint of each setting.
-const SETTING_LABELS: [(&str, &str, &str); 57] = [
+const SETTING_LABELS: [(&str, &str, &str); 58] = [
     (
         "backup_dir",
         "Directory",
@@ -131,11 +131,16 @@ const SETTING_LABELS: [(&str, &str, &str); 57] = [
         "Space beside the data",
         "The limit while no directory is set. Such as 20% or 50GiB.",
     ),
-    ("backup_every", "Every", "Such as 6h or 1d."),
+    ("backup_every", "A full backup every", "Such as 6h or 1d."),
+    (
+        "backup_increments",
+        "The changes every",
+        "Such as 1m, or off. This is the most that a restore can lose.",
+    ),
     (
         "backup_keep",
-        "Backups to keep",
-        "On each machine, and in S3.",
+        "Keep",
+        "How far back, such as 30d. Or a number of full backups, on each machine and in S3.",
     ),
     (
         "backup_without",

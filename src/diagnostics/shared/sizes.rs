@@ -159,6 +159,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
         settings: _,
         hub: _,
         operations: _,
+        backup_chains: _,
         rolled_back_package: _,
         last_full_restore_ms: _,
         first_bucket_scoped_by_name: _,

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::sink_id::SinkId;
 use serde::{Deserialize, Serialize};
 
 use super::{BucketFeed, CONCURRENCY_MAX, SinkService, feeds_of, user_sinks};
@@ -18,13 +19,13 @@ use ringfort_base::time::WallTime;
 use ringfort_base::{codec, redact};
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::change_log::change::{Cause, LoggedChange};
-use ringfort_proto::change_log::entry::{Addressees, ENTRY_KEY_TAG, LogKey, Segment};
+use ringfort_proto::change_log::entry::{Addressees, ENTRY_KEY_TAG, EntryId, LogKey, Segment};
 use ringfort_proto::change_log::pace;
 use ringfort_proto::change_log::progress::{DeliveryOutcome, DeliveryProgress};
 use ringfort_proto::change_log::sink::{Document, SinkCommand};
 use ringfort_proto::change_log::tally::EntryNumberSet;
 use ringfort_proto::control::{Command, State};
-use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::object::{Content, Object};
 use ringfort_proto::kv::strong::cell::Cell;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -38,6 +39,140 @@ pub struct SavedChange {
     pub bucket: String,
     /// The change, encoded with [`LoggedChange::encode`] and then as base64.
     pub entry: String,
+    /// The id of the sink's subscription to the bucket. Backups before release 0.6.0 lack it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feed: Option<u32>,
+    /// The [`EntryId`] of a change in the log. `None` for a change in an outbox.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+}
+
+impl SavedChange {
+    fn new(sink: &str, feed: &BucketFeed, id: Option<EntryId>, change: &LoggedChange) -> Self {
+        Self {
+            sink: sink.to_owned(),
+            bucket: feed.bucket.clone(),
+            entry: codec::base64(&change.encode().0),
+            feed: Some(feed.id.0),
+            id: id.map(|id| id.to_string()),
+        }
+    }
+
+    /// The key in whose outbox the change waits. `None` for a change in the log.
+    pub fn outbox_key(&self) -> Option<Vec<u8>> {
+        if self.id.is_some() {
+            return None;
+        }
+        Some(
+            LoggedChange::decode(&codec::from_base64(&self.entry)?)?
+                .key
+                .0
+                .into(),
+        )
+    }
+}
+
+/// The delivery progress of one segment of a change log, as a line of a backup's increment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedProgress {
+    pub segment: Segment,
+    /// The progress, encoded with [`DeliveryProgress::encode`] and then as base64.
+    pub progress: String,
+}
+
+impl SavedProgress {
+    pub fn new(segment: Segment, progress_row: &Object) -> Self {
+        let progress = DeliveryProgress::from_object(Some(progress_row));
+        Self {
+            segment,
+            progress: codec::base64(&progress.encode().0),
+        }
+    }
+}
+
+/// The changes that the increments of a backup record as delivered.
+#[derive(Default)]
+pub struct DeliveredChanges(BTreeMap<Segment, DeliveryProgress>);
+
+impl DeliveredChanges {
+    /// Returns `None` if the line is malformed.
+    pub fn add(&mut self, saved: &SavedProgress) -> Option<()> {
+        let progress = DeliveryProgress::decode(&codec::from_base64(&saved.progress)?)?;
+        self.0.entry(saved.segment).or_default().merge(&progress);
+        Some(())
+    }
+
+    pub fn contains(&self, change: &SavedChange) -> bool {
+        let Some((feed, id)) = change
+            .feed
+            .zip(change.id.as_deref().and_then(EntryId::parse))
+        else {
+            return false;
+        };
+        self.0
+            .get(&id.segment)
+            .is_some_and(|progress| !is_undelivered(progress, SinkId(feed), id))
+    }
+}
+
+fn is_undelivered(progress: &DeliveryProgress, feed: SinkId, id: EntryId) -> bool {
+    let entries = EntryNumberSet::from_iter([id.number]);
+    !progress
+        .entries_below_outcome(feed, DeliveryOutcome::Dropped, &entries)
+        .is_empty()
+}
+
+/// A restored sink makes a full copy of the values again. But that copy would lack the deletes that
+/// a restore in place has logged, so these are saved like ordinary changes.
+fn must_be_saved(change: &LoggedChange) -> bool {
+    change.cause != Cause::FullCopy || matches!(change.version.content, Content::Tombstone)
+}
+
+/// Each user-defined sink's name with each of its feeds.
+fn user_feeds(state: &State) -> impl Iterator<Item = (&String, BucketFeed)> {
+    user_sinks(state).flat_map(|(name, sink)| {
+        feeds_of(state, sink)
+            .into_iter()
+            .map(move |feed| (name, feed))
+    })
+}
+
+/// The values of [`SavedChange::feed`] that are in use.
+pub fn feed_ids(state: &State) -> Vec<u32> {
+    user_feeds(state).map(|(_, feed)| feed.id.0).collect()
+}
+
+/// The changes in the outbox of a strong key, once for each sink of its bucket.
+pub fn outbox_changes(state: &State, bucket: &str, key: &Key, object: &Object) -> Vec<SavedChange> {
+    let mut saved_changes = Vec::new();
+    for version in Cell::from_object(Some(object)).state.outbox.0 {
+        let change =
+            LoggedChange::for_strong_write(key.as_bytes(), version, WallTime::now().as_millis());
+        let feeds = user_feeds(state).filter(|(_, feed)| feed.bucket == bucket);
+        saved_changes
+            .extend(feeds.map(|(sink, feed)| SavedChange::new(sink, &feed, None, &change)));
+    }
+    saved_changes
+}
+
+/// An entry of a change log, once for each sink that has not delivered it. `progress_row` is the
+/// stored progress of the entry's segment.
+pub fn undelivered_changes(
+    state: &State,
+    id: EntryId,
+    entry: &Object,
+    progress_row: Option<&Object>,
+) -> Vec<SavedChange> {
+    let Some(change) = LoggedChange::from_entry(entry).filter(must_be_saved) else {
+        return Vec::new();
+    };
+    let progress = DeliveryProgress::from_object(progress_row);
+    user_feeds(state)
+        .filter(|(_, feed)| {
+            feed.log_id == id.segment.bucket && is_undelivered(&progress, feed.id, id)
+        })
+        .map(|(sink, feed)| SavedChange::new(sink, &feed, Some(id), &change))
+        .collect()
 }
 
 /// The position of a scan for the undelivered changes of one sink and one bucket.
@@ -78,30 +213,21 @@ pub fn undelivered_scans(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec
         log_cursor: Some(Vec::new()),
         cached_progress: Default::default(),
     };
-    user_sinks(state)
-        .flat_map(|(name, sink)| {
-            feeds_of(state, sink)
-                .into_iter()
-                .map(move |bucket_feed| new_scan(name, bucket_feed))
-        })
+    user_feeds(state)
+        .map(|(name, feed)| new_scan(name, feed))
         .collect()
 }
 
 impl UndeliveredScan {
-    fn to_saved_change(&self, change: &LoggedChange) -> SavedChange {
-        SavedChange {
-            sink: self.sink.clone(),
-            bucket: self.bucket_feed.bucket.clone(),
-            entry: codec::base64(&change.encode().0),
-        }
+    fn to_saved_change(&self, id: Option<EntryId>, change: &LoggedChange) -> SavedChange {
+        SavedChange::new(&self.sink, &self.bucket_feed, id, change)
     }
 }
 
 impl SinkService {
     /// Returns the next page of undelivered changes, or `None` at the end. Includes parked changes
-    /// (those set aside for an operator). Omits the entries from a full copy of the bucket's
-    /// existing values, because a restored sink makes such a copy again. After an error, the scan's
-    /// position is unchanged.
+    /// (those set aside for an operator). Omits the values of a full copy. After an error, the
+    /// scan's position is unchanged.
     pub async fn next_undelivered(
         &self,
         scan: &mut UndeliveredScan,
@@ -131,11 +257,14 @@ impl SinkService {
             return Ok(Some(
                 versions
                     .map(|version| {
-                        scan.to_saved_change(&LoggedChange::for_strong_write(
-                            key.user_key(),
-                            version,
-                            WallTime::now().as_millis(),
-                        ))
+                        scan.to_saved_change(
+                            None,
+                            &LoggedChange::for_strong_write(
+                                key.user_key(),
+                                version,
+                                WallTime::now().as_millis(),
+                            ),
+                        )
                     })
                     .collect(),
             ));
@@ -179,10 +308,7 @@ impl SinkService {
         let mut saved_changes = Vec::new();
         let empty_progress = DeliveryProgress::default();
 
-        for (id, change) in page
-            .into_iter()
-            .filter(|(_, change)| change.cause != Cause::FullCopy)
-        {
+        for (id, change) in page.into_iter().filter(|(_, change)| must_be_saved(change)) {
             let hour = id.segment.hour;
             if scan.cached_progress.0 != Some(hour) {
                 scan.cached_progress = (
@@ -197,15 +323,8 @@ impl SinkService {
                 .1
                 .get(&id.segment)
                 .unwrap_or(&empty_progress);
-            if !progress
-                .entries_below_outcome(
-                    *feed_id,
-                    DeliveryOutcome::Dropped,
-                    &EntryNumberSet::from_iter([id.number]),
-                )
-                .is_empty()
-            {
-                saved_changes.push(scan.to_saved_change(&change));
+            if is_undelivered(progress, *feed_id, id) {
+                saved_changes.push(scan.to_saved_change(Some(id), &change));
             }
         }
 
@@ -232,7 +351,7 @@ impl SinkService {
                 let change =
                     LoggedChange::for_strong_write(key, version, WallTime::now().as_millis());
                 page_bytes += change.payload_bytes();
-                saved_changes.push(scan.to_saved_change(&change));
+                saved_changes.push(scan.to_saved_change(None, &change));
             }
 
             key.clone_into(&mut last_key);
@@ -308,6 +427,7 @@ impl SinkService {
                            sink,
                            bucket,
                            entry,
+                           ..
                        }| async move {
             let unreadable_error = || {
                 NodeError::Unprocessable(format!(

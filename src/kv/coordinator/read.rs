@@ -471,6 +471,7 @@ impl CoordinatedRead {
                 | Response::Queue(_)
                 | Response::MerkleTrees(_)
                 | Response::Index(_)
+                | Response::Increment(_)
                 | Response::Task(_) => read::Input::Refused,
             };
             OwnerResponse::Input(to, input)

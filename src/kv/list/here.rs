@@ -236,7 +236,7 @@ impl LocalScan {
         let mut stored_object = None;
         let start_bound = Bound::Included(key.user_key());
         store.scan_snapshot_or_live(
-            Some(&snapshot_data.scan),
+            Some(&snapshot_data.data.scan),
             key.partition(),
             key.bucket(),
             start_bound,
@@ -343,7 +343,7 @@ impl PartitionCursor {
                     Bound::Excluded(&*start_after)
                 };
                 store.scan_snapshot_or_live(
-                    snapshot_data.map(|snapshot_data| &snapshot_data.scan),
+                    snapshot_data.map(|snapshot_data| &snapshot_data.data.scan),
                     *partition,
                     spec.bucket,
                     start_bound,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::listing::OpenListing;
 use super::{KEEP_ALIVE_INTERVAL, PAUSE_MAX};
 use ringfort_base::time;
 use ringfort_runtime::control::Control;
@@ -15,8 +16,8 @@ use ringfort_runtime::control::view::View;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::index::SnapshotScan;
 use ringfort_store::partition::open::DiskStore;
+use ringfort_store::partition::snapshot::StoreSnapshot;
 
 const IDLE_TIMEOUT: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(6);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,8 +31,10 @@ pub(crate) struct LocalSnapshots {
 }
 
 pub(crate) struct LocalSnapshot {
-    pub(crate) scan: SnapshotScan,
+    pub(crate) data: StoreSnapshot,
     pub(crate) view: Arc<View>,
+    /// The listing of changed keys, between two of its pages.
+    pub(super) listing: Mutex<Option<OpenListing>>,
 }
 
 impl LocalSnapshots {
@@ -49,12 +52,13 @@ impl LocalSnapshots {
     pub(super) async fn freeze(self: &Arc<Self>, id: u64) -> Result<(), NodeError> {
         self.store.journal().pause(id, time::mono() + PAUSE_MAX);
         let store = Arc::clone(&self.store);
-        let scan =
+        let data =
             worker::run_blocking("taking a snapshot", move || Ok(store.take_snapshot())).await?;
 
         let snapshot = LocalSnapshot {
-            scan,
+            data,
             view: self.control.view(),
+            listing: Mutex::default(),
         };
 
         self.by_id

@@ -97,6 +97,7 @@ fn page_and_advice(code: Code) -> (Page, &'static str) {
         Code::ProgramOutdated => (UPDATES, "This step needs a shell on that machine."),
         Code::CheckInFailing => (VENDOR_CHECK_INS, "Fix the cause, then check in again."),
         Code::BackupFailed => (BACKUPS, "Until then, download a backup by hand."),
+        Code::BackupDamaged => (BACKUPS, "Check the disk or storage that holds the backups."),
         Code::BackupMissing => (BACKUPS, "Download a backup, and check the automatic ones."),
         Code::RestoredCopy => (BACKUPS, "If the site is lost, let this cluster replace it."),
         Code::RestoreUnfinished => (BACKUPS, "Restore the same backup again."),

@@ -137,6 +137,7 @@ fn rules_for_raised_alarm(code: Code) -> Vec<CauseRule> {
         | Code::ProgramReplaced
         | Code::BackupFailed
         | Code::BackupMissing
+        | Code::BackupDamaged
         | Code::RestoredCopy
         | Code::ControlDiverged
         | Code::MailFailing
@@ -252,6 +253,7 @@ fn rules_for_cleared_alarm(code: Code) -> Vec<CauseRule> {
         | Code::ProgramReplaced
         | Code::BackupFailed
         | Code::BackupMissing
+        | Code::BackupDamaged
         | Code::RestoredCopy
         | Code::ControlDiverged
         | Code::TaskFailing

@@ -70,6 +70,11 @@ impl DeliveryProgress {
         )
     }
 
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (version, progress) = postcard::from_bytes::<(u8, Self)>(bytes).ok()?;
+        (version == VERSION).then_some(progress)
+    }
+
     /// Decodes and merges all concurrent values (siblings) of a stored progress record. Expired
     /// values count too, because their outcomes remain true.
     pub fn from_object(object: Option<&Object>) -> Self {
@@ -79,7 +84,7 @@ impl DeliveryProgress {
             .flat_map(|object| &object.siblings)
             .filter_map(|sibling| sibling.live_value(0))
         {
-            if let Ok((VERSION, progress)) = postcard::from_bytes::<(u8, Self)>(&body.0) {
+            if let Some(progress) = Self::decode(&body.0) {
                 merged.merge(&progress);
             }
         }

@@ -74,6 +74,7 @@ impl State {
             | Command::UpdateRestore { .. }
             | Command::AddCacheInvalidationBucket
             | Command::BeginBranch { .. }
+            | Command::BackupChain(_)
             | Command::StopPresence { .. }
             | Command::App(_)
             | Command::Hub(_)

@@ -105,6 +105,7 @@ impl Command {
             | Self::RecordFullRestore { .. }
             | Self::AddCacheInvalidationBucket
             | Self::BeginBranch { .. }
+            | Self::BackupChain(_)
             | Self::Hub(_)
             | Self::UpdateRestore { .. } => Action::Internal.into(),
 

@@ -53,10 +53,8 @@ impl Command {
             }
             Self::SetGroups { name, groups } => {
                 let groups = Vec::from_iter(groups.iter().map(String::as_str)).join(", ");
-                format!(
-                    "sets the groups of user `{name}` to {}",
-                    crate::privacy::mark_private(&groups)
-                )
+                let groups = mark_private(&groups);
+                format!("sets the groups of user `{name}` to {groups}")
             }
             Self::SetPassword { name, .. } => format!("gives user `{name}` another password"),
             Self::AddSession { session, .. } | Self::SignIn { session, .. } => {
@@ -91,6 +89,7 @@ impl Command {
             Self::UpdateRestore { .. } => "records the progress of a restore".to_owned(),
             Self::Restore(command) => command.describe(),
             Self::BeginBranch { .. } => "begins to lead the control group".to_owned(),
+            Self::BackupChain(_) => "records the progress of automatic backups".to_owned(),
             Self::AddCacheInvalidationBucket => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => {
                 format!("stops presence in bucket `{bucket}`, where nobody is present")
@@ -165,6 +164,7 @@ impl Command {
             | Self::UpdateRestore { .. }
             | Self::AddCacheInvalidationBucket
             | Self::BeginBranch { .. }
+            | Self::BackupChain(_)
             | Self::Hub(_)
             | Self::Restore(_)
             | Self::StopPresence { .. }

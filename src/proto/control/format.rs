@@ -40,6 +40,7 @@ impl Command {
         if matches!(
             self,
             Self::BeginBranch { .. }
+                | Self::BackupChain(_)
                 | Self::IfUnchanged { .. }
                 | Self::Restore(_)
                 | Self::Fleet(FleetCommand::PutWithVolume { .. })

@@ -25,6 +25,7 @@ use crate::access::audit::AuditLog;
 use crate::app::{App, AppStateV3, DeclaredBuckets, PackageId};
 use crate::change_log::sink::AllSinks;
 use crate::control::State;
+use crate::control::chains::Chains;
 use crate::control::copy::RestoredCopy;
 use crate::control::history::History;
 use crate::control::operations::AdminOperations;
@@ -88,6 +89,7 @@ const SOURCE_TABLE_OPTIONS: u32 = 30;
 const ROLLED_BACK_PACKAGE: u32 = 31;
 const FLEET_GENERATIONS: u32 = 32;
 const OPERATIONS: u32 = 33;
+const BACKUP_CHAINS: u32 = 34;
 
 /// The parts of the state that are stored by tag.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -147,6 +149,7 @@ pub struct Sections {
     pub rolled_back_package: Option<PackageId>,
     pub fleet_generations: Shared<FleetGenerations>,
     pub operations: Shared<AdminOperations>,
+    pub backup_chains: Shared<Chains>,
 }
 
 impl Sections {
@@ -183,6 +186,7 @@ impl Sections {
             rolled_back_package,
             fleet_generations,
             operations,
+            backup_chains,
         } = &state.sections;
         let program_sessions = &*state.tasks.sessions;
         let maps_without_ttl = &site.buckets_without_ttl;
@@ -248,12 +252,11 @@ impl Sections {
                 .then(|| (FLEET_GENERATIONS, postcard::to_vec(fleet_generations))),
             (state.level() >= FormatLevel::FOUR && **operations != AdminOperations::default())
                 .then(|| (OPERATIONS, postcard::to_vec(operations))),
+            (**backup_chains != Chains::default())
+                .then(|| (BACKUP_CHAINS, postcard::to_vec(backup_chains))),
         ];
-        encoded_sections
-            .into_iter()
-            .flatten()
-            .map(|(tag, bytes)| Ok((tag, Blob(bytes?.into()))))
-            .collect()
+        let sections_in_use = encoded_sections.into_iter().flatten();
+        Result::from_iter(sections_in_use.map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))))
     }
 
     /// Returns the table options of each source whose options differ from the defaults.
@@ -301,6 +304,7 @@ impl Sections {
                 ROLLED_BACK_PACKAGE => sections.rolled_back_package = Some(decode_exact(bytes)?),
                 FLEET_GENERATIONS => sections.fleet_generations = decode_exact(bytes)?,
                 OPERATIONS => sections.operations = decode_exact(bytes)?,
+                BACKUP_CHAINS => sections.backup_chains = decode_exact(bytes)?,
                 SESSION_AUDIT => {
                     let records;
                     (sections.session_audit, records) = decode_exact(bytes)?;

@@ -146,6 +146,10 @@ pub enum DiagnosisQuery {
     PlannedPackage(String),
     /// Requests summaries of the crash reports that were created since this wall time.
     CrashesSince(u64),
+    /// Requests the backups in the node's directories that have increments.
+    BackupBases,
+    /// Requests the names and sizes of the increments of the backup with this name.
+    BackupChain(String),
 }
 
 /// A query of a node's last-contact table, which records each client device's latest request. A

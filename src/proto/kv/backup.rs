@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use ringfort_base::time::millis;
 
+pub mod chain_files;
+
 const FILE_NAME_SUFFIX: &str = ".backup.gz";
 /// The suffix that is appended to a backup's file name if the backup is encrypted.
 pub const ENCRYPTED_SUFFIX: &str = ".age";
@@ -35,6 +37,8 @@ pub struct Schedule<Dir = PathBuf> {
     pub interval: Duration,
     /// How many of this node's backups are retained.
     pub retention_count: usize,
+    /// A backup is also retained while its chain is needed to restore the time this long ago.
+    pub retention_span: Duration,
 }
 
 impl<Dir> Schedule<Dir> {
@@ -54,7 +58,8 @@ impl<Dir> Schedule<Dir> {
         }
     }
 
-    fn last_scheduled_ms(&self, now_ms: u64, (node_index, node_count): (u64, u64)) -> u64 {
+    /// The last time, up to `now_ms`, at which this slot was due.
+    pub fn last_scheduled_ms(&self, now_ms: u64, (node_index, node_count): (u64, u64)) -> u64 {
         let interval_ms = millis(self.interval).max(1);
         let offset_ms = node_index * interval_ms / node_count.max(1);
         now_ms.saturating_sub(offset_ms) / interval_ms * interval_ms + offset_ms
@@ -74,7 +79,8 @@ impl<Dir> Schedule<Dir> {
 
     /// Returns the start times of the backups that exceed `retention_count` now that `new_backup`
     /// exists. Backups without values go first, then the oldest. If `new_backup` has no values,
-    /// only backups without values are deleted. A backup dated after `new_backup` is never deleted.
+    /// only backups without values are deleted. A backup dated after `new_backup` is never deleted,
+    /// nor one that `retention_span` needs.
     pub fn backups_to_delete(
         &self,
         mut backups: Vec<SavedBackup>,
@@ -91,11 +97,26 @@ impl<Dir> Schedule<Dir> {
         {
             return Vec::new();
         }
+
+        // The newest backup before the span begins restores the span's first minutes.
+        let span_start_ms = new_backup
+            .started_at_ms
+            .saturating_sub(millis(self.retention_span));
+        let times = backups
+            .iter()
+            .map(|old| old.started_at_ms)
+            .chain([new_backup.started_at_ms]);
+        let oldest_needed_ms = times
+            .filter(|at_ms| *at_ms <= span_start_ms)
+            .max()
+            .unwrap_or(0);
+
         backups.retain(|old| new_backup.has_values || !old.has_values);
         backups.sort_by_key(|old| Reverse((old.has_values, old.started_at_ms)));
         backups
             .iter()
             .skip(self.retention_count.saturating_sub(1))
+            .filter(|old| !old.has_values || old.started_at_ms < oldest_needed_ms)
             .map(|old| old.started_at_ms)
             .collect()
     }
@@ -105,6 +126,15 @@ impl<Dir> Schedule<Dir> {
     pub fn has_missed_backup(&self, last_success_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(last_success_ms)
             > 2 * millis(self.interval) + millis(self.interval) / 2
+    }
+
+    /// The number of backups that are retained if all are made on schedule.
+    pub fn scheduled_count(&self) -> usize {
+        let intervals = millis(self.retention_span).div_ceil(millis(self.interval).max(1));
+        let count = usize::try_from(intervals)
+            .unwrap_or(usize::MAX)
+            .saturating_add(1);
+        count.max(self.retention_count)
     }
 }
 
@@ -141,6 +171,7 @@ mod tests {
             dir: "/b",
             interval: Duration::from_secs(3600),
             retention_count: 2,
+            retention_span: Duration::ZERO,
         };
         let start_ms = 600_007 * MINUTE_MS;
         let mut newest_backup_ms = [0, start_ms, start_ms];
@@ -176,6 +207,7 @@ mod tests {
             dir: "/b",
             interval: Duration::from_millis(DAY_MS),
             retention_count: 2,
+            retention_span: Duration::ZERO,
         };
         let backup_with_values = |day| SavedBackup {
             started_at_ms: day * DAY_MS,

@@ -68,6 +68,8 @@ fn needs_format_level_4(query: &DiagnosisQuery) -> bool {
     matches!(
         query,
         DiagnosisQuery::BackupChunk { .. }
+            | DiagnosisQuery::BackupBases
+            | DiagnosisQuery::BackupChain(_)
             | DiagnosisQuery::FormResult { .. }
             | DiagnosisQuery::PlannedPackage(_)
             | DiagnosisQuery::CrashesSince(_)

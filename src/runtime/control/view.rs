@@ -75,6 +75,18 @@ impl View {
         old_state.sections.history = state.sections.history.clone();
         old_state.sections.session_audit = state.sections.session_audit.clone();
         old_state.sections.operations = state.sections.operations.clone();
+        // A node must know that a backup chain has begun before it takes part in the chain's
+        // snapshot. It may lag behind the chain's progress.
+        let chains = &state.sections.backup_chains;
+        if old_state
+            .sections
+            .backup_chains
+            .by_id
+            .keys()
+            .eq(chains.by_id.keys())
+        {
+            old_state.sections.backup_chains = chains.clone();
+        }
         old_state.invites = state.invites.clone();
         old_state.next_invite_id = state.next_invite_id;
         old_state.sessions = state.sessions.clone();

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use self::files::{Appender, ChunkFiles, FileId, Pointer};
 use crate::index::fjall::{FjallIndex, PreparedSalvage, from_io};
 use crate::index::position::IndexPosition;
+use crate::index::snapshot::TreeSnapshot;
 use crate::index::{Index, IndexChange, IndexError, ScanVisitor, SnapshotScan};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::id::BucketId;
@@ -99,6 +100,34 @@ impl ChunkedIndex {
             .values()
             .map(|file| file.size_bytes())
             .sum()
+    }
+
+    pub(crate) fn tree(&self) -> &FjallIndex {
+        &self.tree
+    }
+
+    /// Takes a snapshot with `pending` applied on top. Returns its tree, and a scan that also reads
+    /// the chunk files.
+    pub(crate) fn snapshot(
+        &self,
+        pending: Vec<(Vec<u8>, Option<RecordBytes>)>,
+    ) -> (Arc<TreeSnapshot>, SnapshotScan) {
+        let (tree, pinned_files) = self.files.with_files_locked(|chunk_files| {
+            (
+                Arc::new(self.tree.snapshot(pending)),
+                Arc::clone(chunk_files),
+            )
+        });
+
+        let scanned_tree = Arc::clone(&tree);
+        let scan: SnapshotScan = Box::new(move |from, to, visit| {
+            scan_resolved(
+                |visit| scanned_tree.scan(from, to, visit),
+                |_, pointer| files::read(&pinned_files, pointer).map(Some),
+                visit,
+            )
+        });
+        (tree, scan)
     }
 
     /// See [`FjallIndex::are_merges_suspended`].
@@ -281,16 +310,7 @@ impl Index for ChunkedIndex {
     }
 
     fn snapshot_with(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
-        let (scan, pinned_files) = self.files.with_files_locked(|chunk_files| {
-            (self.tree.snapshot_with(pending), Arc::clone(chunk_files))
-        });
-        Box::new(move |from, to, visit| {
-            scan_resolved(
-                |visit| scan(from, to, visit),
-                |_, pointer| files::read(&pinned_files, pointer).map(Some),
-                visit,
-            )
-        })
+        self.snapshot(pending).1
     }
 
     fn needs_flush(&self) -> bool {

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! index/db                the LSM tree
+//! index/db/runs           the sequence numbers that backups may have seen
 //! index/chunks            the large objects to which the tree points
 //! index/unreadable.json   the gaps: key ranges that may be lost (`crate::gaps`)
 //! index/damaged           damaged tables, kept for inspection

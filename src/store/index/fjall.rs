@@ -38,7 +38,9 @@ use crate::index::guard::CompactionGuard;
 use crate::index::levels::{Levels, total_file_bytes};
 use crate::index::manifest::{self, Manifest};
 use crate::index::position::IndexPosition;
+use crate::index::runs::RunsFile;
 use crate::index::salvage::{self, LostRange, Replacements, Salvage};
+use crate::index::snapshot::TreeSnapshot;
 use crate::index::table_check::TableCheck;
 use crate::index::view::ViewPublisher;
 use crate::index::{
@@ -46,6 +48,7 @@ use crate::index::{
 };
 use crate::journal::writer::RecordBytes;
 use ringfort_base::time;
+use ringfort_proto::kv::increment::{Position, Runs};
 
 /// The size at which a memtable is sealed (closed to writes, and queued for a flush). A larger size
 /// causes fewer merges, but uses more memory under a write load.
@@ -84,6 +87,7 @@ pub struct FjallIndex {
     compaction_guard: Arc<CompactionGuard>,
     /// Assigns a sequence number to each change.
     seqno_counter: SequenceNumberCounter,
+    runs_file: RunsFile,
     dir: PathBuf,
     cache_bytes: u64,
     bulk_reader: OnceLock<LargeObjectReader>,
@@ -121,7 +125,7 @@ impl FjallIndex {
         Self::create_with_cache(dir, settings::cache_bytes(cgroup::usable_memory_bytes()))
     }
 
-    pub(crate) fn create_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
+    pub fn create_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         if dir.exists() {
             return Err(IndexError::Io {
                 detail: format!("{} is there already", dir.display()),
@@ -166,15 +170,15 @@ impl FjallIndex {
         let (database, keyspace) = open_database(dir, cache_bytes, &compaction_guard)?;
 
         let views = Arc::new(ViewPublisher::new(&keyspace.tree));
+        let runs_file = RunsFile::open(dir).map_err(|error| from_io(&error))?;
+        let first_seqno = runs_file
+            .runs()
+            .first_seqno(views.current().highest_seqno());
         let index = Self {
             compactor: Compactor::default(),
             database: Mutex::new(Some((database, keyspace))),
-            seqno_counter: SequenceNumberCounter::new(
-                views
-                    .current()
-                    .highest_seqno()
-                    .map_or(0, |highest_seqno| highest_seqno + 1),
-            ),
+            seqno_counter: SequenceNumberCounter::new(first_seqno),
+            runs_file,
             views,
             compaction_guard,
             dir: dir.to_owned(),
@@ -209,6 +213,39 @@ impl FjallIndex {
     /// The version number of the manifest. It rises with every flush and merge.
     pub(crate) fn manifest_version(&self) -> u64 {
         self.views.current().manifest_version
+    }
+
+    /// Takes a snapshot with `pending` applied on top.
+    pub(super) fn snapshot(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> TreeSnapshot {
+        TreeSnapshot::new(self.views.current(), self.next_seqno(), pending)
+    }
+
+    pub(crate) fn next_seqno(&self) -> u64 {
+        self.seqno_counter.get()
+    }
+
+    pub(crate) fn runs(&self) -> Runs {
+        self.runs_file.runs()
+    }
+
+    /// Returns the position of `seqno`, which stays valid across restarts. May write to disk.
+    pub(crate) fn issue_position(&self, seqno: u64) -> Result<Position, IndexError> {
+        self.runs_file.issue(seqno).map_err(|error| from_io(&error))
+    }
+
+    /// Reads a key's object, and the sequence number of the change that stored it.
+    pub(crate) fn get_with_seqno(
+        &self,
+        key: &[u8],
+    ) -> Result<Option<(u64, lsm_tree::Slice)>, IndexError> {
+        let entry = self
+            .views
+            .current()
+            .get(key)
+            .map_err(|error| from_lsm(&error))?;
+        Ok(entry
+            .filter(|entry| !entry.is_tombstone())
+            .map(|entry| (entry.key.seqno, entry.value)))
     }
 
     /// Lets writes continue after a merge has read a damaged table. The caller must then salvage
@@ -387,14 +424,7 @@ impl FjallIndex {
     }
 
     fn get_value(&self, key: &[u8]) -> Result<Option<lsm_tree::Slice>, IndexError> {
-        let entry = self
-            .views
-            .current()
-            .get(key)
-            .map_err(|error| from_lsm(&error))?;
-        Ok(entry
-            .filter(|entry| !entry.is_tombstone())
-            .map(|entry| entry.value))
+        Ok(self.get_with_seqno(key)?.map(|(_, value)| value))
     }
 }
 
@@ -448,7 +478,7 @@ fn discard_fjall_journal(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-fn visit_all(
+pub(super) fn visit_all(
     entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     visit: &mut ScanVisitor<'_>,
 ) -> Result<(), IndexError> {
@@ -518,27 +548,9 @@ impl Index for FjallIndex {
         visit_all(self.views.current().range(from, to).rev(), visit)
     }
 
-    /// Takes a snapshot by pinning a single version of the tree. fjall's own snapshots would also
-    /// keep every later memtable in memory.
     fn snapshot_with(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
-        let view = self.views.current();
-        let next_seqno = self.seqno_counter.get();
-
-        let pending_memtable = Arc::new(Memtable::new(0));
-        for (key, object) in pending {
-            pending_memtable.insert(match object {
-                Some(object) => {
-                    InternalValue::from_components(key, object, next_seqno, ValueType::Value)
-                }
-                None => InternalValue::new_tombstone(key, next_seqno),
-            });
-        }
-        Box::new(move |from, to, visit| {
-            visit_all(
-                view.range_at(from, to, next_seqno, Arc::clone(&pending_memtable)),
-                visit,
-            )
-        })
+        let snapshot = self.snapshot(pending);
+        Box::new(move |from, to, visit| snapshot.scan(from, to, visit))
     }
 
     fn needs_flush(&self) -> bool {

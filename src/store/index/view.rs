@@ -74,13 +74,21 @@ impl View {
 
     /// The newest entry of a key, which may be a tombstone.
     pub fn get(&self, key: &[u8]) -> Result<Option<InternalValue>> {
-        if let Some(entry) = self.get_in_memory(key) {
+        self.get_at(key, SeqNo::MAX)
+    }
+
+    /// Like [`Self::get`], but sees only changes with a sequence number below `seqno_limit`.
+    pub fn get_at(&self, key: &[u8], seqno_limit: SeqNo) -> Result<Option<InternalValue>> {
+        if let Some(entry) = self
+            .memtables()
+            .find_map(|memtable| memtable.get(key, seqno_limit))
+        {
             return Ok(Some(entry));
         }
 
         let key_hash = Builder::get_hash(key);
         for table in self.tables_for(key) {
-            if let Some(entry) = table.get(key, SeqNo::MAX, key_hash)? {
+            if let Some(entry) = table.get(key, seqno_limit, key_hash)? {
                 return Ok(Some(entry));
             }
         }
@@ -122,6 +130,10 @@ impl View {
         self.runs.iter().flatten()
     }
 
+    pub fn runs(&self) -> impl Iterator<Item = &[Table]> {
+        self.runs.iter().map(Vec::as_slice)
+    }
+
     pub fn sealed_memtable_count(&self) -> usize {
         self.sealed_memtables.len()
     }
@@ -135,7 +147,7 @@ impl View {
             .max()
     }
 
-    fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
+    pub fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
         std::iter::once(&self.active_memtable).chain(&self.sealed_memtables)
     }
 }

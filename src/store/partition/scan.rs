@@ -39,42 +39,6 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.scan_snapshot_or_live(None, partition, bucket, from, visit)
     }
 
-    /// Takes a snapshot of all durable objects, for [`Self::scan_snapshot_or_live`]. The journal
-    /// must be paused.
-    #[expect(clippy::disallowed_methods, reason = "the index sorts the keys")]
-    pub fn take_snapshot(&self) -> SnapshotScan {
-        let durable_sequence = self.journal.durable_sequence();
-
-        // Read the overlay (the writes not yet applied to the index) first. A version leaves the
-        // overlay only after it is in the index, so this order misses none.
-        let mut overlay_objects = Vec::new();
-        for partition in PartitionId::all() {
-            overlay_objects.extend(self.shared.lock(partition).overlay.iter().filter_map(
-                |(key, entries)| {
-                    let newest_entry = entries
-                        .iter()
-                        .rfind(|entry| entry.sequence <= durable_sequence)?;
-                    Some((key.as_bytes().to_vec(), newest_entry.object.clone()))
-                },
-            ));
-        }
-
-        // Keep a copy of the gaps (lost key ranges) with the snapshot, because the snapshot will
-        // still lack those keys after the live index is repaired. A gap may open or close while the
-        // snapshot is taken, so read the gaps both before and after.
-        let mut gaps = self.shared.lost_key_ranges.all();
-        let snapshot_scan = self.shared.index.snapshot_with(overlay_objects);
-        gaps.extend(self.shared.lost_key_ranges.all());
-        Box::new(move |from, to, visit| {
-            if gaps.iter().any(|gap| gap.overlaps(from, to)) {
-                return Err(IndexError::Corrupt {
-                    detail: "a part of the index was lost at that moment".to_owned(),
-                });
-            }
-            snapshot_scan(from, to, visit)
-        })
-    }
-
     /// Like [`Self::scan`], but reads from `snapshot` if there is one.
     pub fn scan_snapshot_or_live(
         &self,

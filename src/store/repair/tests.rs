@@ -650,7 +650,7 @@ fn neither_the_cache_nor_a_snapshot_hides_a_lost_key() {
         store.gaps().clear().unwrap();
         let visit = &mut |_: &IndexKey, _| ControlFlow::Continue(());
         let scan_result = store.scan_snapshot_or_live(
-            Some(&snapshot),
+            Some(&snapshot.scan),
             lost_key.partition(),
             lost_key.bucket(),
             Bound::Unbounded,

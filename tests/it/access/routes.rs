@@ -732,6 +732,11 @@ const PAIRS: &[(&str, &str, &str)] = &[
         "/v1/config/reload",
     ),
     ("/settings/backups/restore", "POST", "/v1/restore"),
+    (
+        "/settings/backups/to-time",
+        "POST",
+        "/v1/restore-points/restore",
+    ),
     ("/settings/backups/promote", "POST", "/v1/promote"),
     ("/settings/updates", "POST", "/v1/update"),
     ("/settings/updates/order", "POST", "/v1/update/{order}"),

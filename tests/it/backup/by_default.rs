@@ -76,11 +76,12 @@ impl Site {
         name.as_str().unwrap().to_owned()
     }
 
-    /// The names of the files in the default directory, the oldest first.
+    /// The names of the full backups in the default directory, the oldest first.
     fn files(&self) -> Vec<String> {
         let entries = self.node.data.join("default-backups").read_dir().unwrap();
         let mut names: Vec<_> = entries
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .filter(|name| name != "increments")
             .collect();
         names.sort();
         names
@@ -150,6 +151,11 @@ async fn the_first_data_gets_a_backup_that_stays_until_another_place_has_replace
 
     site.back_up_at(8 * DAY_S).await;
     until("no default backup", async || site.files().is_empty()).await;
+    let increments = site.node.data.join("default-backups/increments");
+    until("no increment", async || {
+        increments.read_dir().unwrap().next().is_none()
+    })
+    .await;
 }
 
 #[tokio::test]

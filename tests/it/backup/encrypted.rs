@@ -183,7 +183,10 @@ async fn an_automatic_backup_opens_with_either_key_and_prunes_plain_and_encrypte
     // The first round prunes the plain file, and the second the file of the first.
     for round in [1, 2] {
         let new = back_up(&mut node, round).await;
-        assert_eq!(shell(&node, "ls kept", 0), format!("{new}\n{new}.json\n"));
+        assert_eq!(
+            shell(&node, "ls kept", 0),
+            format!("increments\n{new}\n{new}.json\n")
+        );
         let download = ask(&node.owner(), "GET", &format!("/v1/backups/{new}"), "").await;
         fs::write(dir.path().join(FILE), download.body).unwrap();
         shell(

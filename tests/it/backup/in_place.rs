@@ -248,6 +248,27 @@ async fn the_objects_timers_jobs_and_files_of_a_running_app_return_to_the_backup
 }
 
 #[tokio::test]
+async fn a_backup_has_the_undelivered_deletes_of_a_restore_in_place() {
+    let shop = Shop::start().await;
+    sinks::create(&shop.client, "erp", "pull", Value::Null).await;
+    shell(&shop.node, "ringfort backup empty.backup.gz", 0);
+    sinks::put(&shop.client, "stray", json!("wrong")).await;
+
+    shell(
+        &shop.node,
+        "ringfort restore empty.backup.gz --bucket orders --replace",
+        0,
+    );
+
+    let saved = shell(
+        &shop.node,
+        "ringfort backup - 2>/dev/null | gunzip | grep -c undelivered",
+        0,
+    );
+    assert_eq!(saved.trim(), "2", "the put and its delete");
+}
+
+#[tokio::test]
 async fn a_sink_keeps_its_undelivered_changes_and_its_receiver_ends_with_the_restored_content() {
     let example = code_blocks(MANUAL, "sh")
         .into_iter()

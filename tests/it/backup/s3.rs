@@ -1,112 +1,21 @@
 //! Backups to a mock of S3 with planted faults, and the restore from there.
 
-use std::process::Command;
-
 use ringfort::base::time::WallTime;
 use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
 use crate::support::apps::set;
 use crate::support::backup::{ask, fill, values};
-use crate::support::cluster::{Cluster, free_ports, kill};
+use crate::support::cluster::{Cluster, kill};
 use crate::support::files::{self, FILE, MIB};
 use crate::support::manual::{code_blocks, shell};
 use crate::support::metrics::metric;
 use crate::support::queues::until_alarm;
-use crate::support::servers::Daemon;
+use crate::support::s3::{DAY_MS, Mock, SECRET};
 use crate::support::timing::{TIMEOUT, eventually_within, until};
-use crate::support::{Node, call, client, eventually, objects, spawn_logged};
+use crate::support::{Node, call, eventually, objects};
 
 const MANUAL: &str = include_str!("../../../docs/operation/s3.md");
-const SECRET: &str = "not/a+real=secret-0123456789";
-const DAY_MS: u64 = 86_400_000;
-
-struct Mock {
-    url: String,
-    control: Client,
-    _server: (Daemon, tempfile::TempDir),
-}
-
-impl Mock {
-    async fn start() -> Self {
-        let port = free_ports(1);
-        let dir = tempfile::tempdir().unwrap();
-        let mut command = Command::new("python3");
-        command.args([
-            "-B",
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/random/s3_mock.py"),
-            &port.to_string(),
-        ]);
-        let server = Daemon(spawn_logged(command, &dir.path().join("log")));
-        eventually("the mock", async || {
-            std::net::TcpStream::connect(("127.0.0.1", port)).ok()
-        })
-        .await;
-
-        let origin = format!("http://127.0.0.1:{port}");
-        Self {
-            url: format!("{origin}/b"),
-            control: client(&origin, None),
-            _server: (server, dir),
-        }
-    }
-
-    async fn configure(&self, admin: &Client) {
-        for (key, value) in [
-            ("url", &*self.url),
-            ("access_key", "key"),
-            ("secret", SECRET),
-        ] {
-            set(admin, &format!("backup_s3_{key}"), value).await;
-        }
-    }
-
-    async fn plant(&self, faults: Value) {
-        assert_eq!(
-            ask(&self.control, "PUT", "/faults", faults.to_string())
-                .await
-                .status,
-            200
-        );
-    }
-
-    async fn set_traits(&self, traits: Value) {
-        assert_eq!(
-            ask(&self.control, "PUT", "/traits", traits.to_string())
-                .await
-                .status,
-            200
-        );
-    }
-
-    /// Deletes an object without naming a version, as release 0.5.0 did.
-    async fn hide(&self, name: &str) {
-        assert_eq!(
-            ask(&self.control, "DELETE", &format!("/b/{name}"), "")
-                .await
-                .status,
-            204
-        );
-    }
-
-    async fn add_backup(&self, cluster: &str, days_ago: u64) -> String {
-        let name = format!(
-            "ringfort-{cluster}-{}.backup.gz",
-            WallTime::now().as_millis() - days_ago * DAY_MS
-        );
-        assert_eq!(
-            ask(&self.control, "PUT", &format!("/b/{name}"), "old")
-                .await
-                .status,
-            200
-        );
-        name
-    }
-
-    async fn state(&self) -> Value {
-        ask(&self.control, "GET", "/state", "").await.json()
-    }
-}
 
 async fn until_uploads(owner: &Client, count: u64) {
     until("an upload", async || {
@@ -434,12 +343,16 @@ async fn pruning_frees_the_versions_and_delete_markers_of_old_backups() {
     mock.set_traits(json!({ "versioned": true })).await;
     mock.add_backup(&cluster, 4).await;
     mock.hide(&mock.add_backup(&cluster, 3).await).await;
-    mock.add_backup(&cluster, 2).await;
+    let old_increment = mock
+        .add_increment(&mock.add_backup(&cluster, 2).await)
+        .await;
 
     mock.configure(&node.owner()).await;
     until_uploads(&node.owner(), 1).await;
     let new = mock.state().await["completed"].take();
     until("the pruning", async || mock.state().await["stored"] == new).await;
+    let increments = mock.state().await["increments"].to_string();
+    assert!(!increments.contains(&old_increment), "{increments}");
 
     assert!(!shell(&node, "ringfort config test s3", 0).contains("But"));
     let state = mock.state().await;

@@ -128,6 +128,7 @@ const PAGES: &[(&str, &str)] = &[
     ("settings", "/settings"),
     ("configuration", "/settings/configuration"),
     ("backups", "/settings/backups"),
+    ("restore-to-time", "/settings/backups/to-time"),
     ("backup-progress", "/settings/backups/progress"),
     ("devices", "/devices?only=blocked"),
     ("fleets", "/fleets"),

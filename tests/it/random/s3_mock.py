@@ -6,8 +6,10 @@ Usage: s3_mock.py PORT
                   versioned, locked   it keeps versions; it refuses to delete them
                   encryption          the server-side encryption that its policy demands
                   body_max            the largest request that it accepts
+                  page                the most objects in a page of a listing; 2 by default
                   server              `minio` or `rclone`, for their deviations from Amazon's API
-  GET /state    the visible objects, the stored ones, the open uploads, the completed ones, and the faults that are left
+  GET /state    the visible objects, the stored ones, the open uploads, the completed ones, the faults that are left,
+                and the number of requests so far
 """
 import base64
 import hashlib
@@ -32,6 +34,7 @@ class Server(http.server.ThreadingHTTPServer):
     def __init__(self, port=0):
         super().__init__(("127.0.0.1", port), Handler)
         self.uploads, self.completed, self.faults, self.traits = {}, [], [], {}
+        self.requests = 0
         # For each key, the bodies by version id, the oldest first. A delete marker has the body None.
         self.versions = {}
 
@@ -61,10 +64,15 @@ class Handler(http.server.BaseHTTPRequestHandler):
             store.traits = json.loads(self.body)
             return self.respond(200)
         if url.path == "/state":
-            state = {"objects": sorted(store.objects), "uploads": len(store.uploads), "completed": store.completed}
-            state["stored"] = sorted(key for key, bodies in store.versions.copy().items() if bodies)
+            objects = [key for key in sorted(store.objects) if "increments/" not in key]
+            state = {"objects": objects, "uploads": len(store.uploads), "completed": store.completed}
+            state["requests"] = store.requests
+            stored = sorted(key for key, bodies in store.versions.copy().items() if bodies)
+            state["stored"] = [key for key in stored if "increments/" not in key]
+            state["increments"] = [key for key in stored if "increments/" in key]
             return self.respond(200, json.dumps(state | {"faults": sum(it["times"] for it in store.faults)}))
 
+        store.requests += 1
         operation = self.operation()
         self.fault = next((it for it in store.faults if it["on"] == operation and it["times"]), {"times": 1})
         self.fault["times"] -= 1
@@ -72,7 +80,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
             return self.refuse(self.fault["status"], self.fault["code"])
         if len(self.body) > store.traits.get("body_max", len(self.body)):
             return self.respond(413, "<html>too large</html>")
-        if operation == "create" and self.headers["x-amz-server-side-encryption"] != store.traits.get("encryption"):
+        if operation in ("create", "put") and self.headers["x-amz-server-side-encryption"] != store.traits.get("encryption"):
             return self.refuse(403, "AccessDenied")
         if "uploadId" in self.query and self.query["uploadId"] not in store.uploads:
             return self.refuse(404, "NoSuchUpload")
@@ -111,8 +119,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def list(self, store):
         after = self.query.get("continuation-token", "").removeprefix("+/= ")
         keys = [key for key in sorted(store.objects) if key.startswith(self.query["prefix"]) and key > after]
-        rows = [element("Contents", element("Key", key), element("Size", len(store.objects[key]))) for key in keys[:PAGE]]
-        token = element("NextContinuationToken", "+/= ", keys[PAGE - 1]) if keys[PAGE:] else ""
+        page, objects = store.traits.get("page", PAGE), store.objects
+        rows = [element("Contents", element("Key", key), element("Size", len(objects.get(key, b"")))) for key in keys[:page]]
+        token = element("NextContinuationToken", "+/= ", keys[page - 1]) if keys[page:] else ""
         self.respond(200, element("ListBucketResult", element("IsTruncated", json.dumps(bool(token))), token, *rows))
 
     def versions(self, store):
@@ -125,7 +134,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         entries = entries[ids.index(after) + 1:] if after in ids else entries
 
         # A page of three has a delete marker between two versions.
-        page, rows = entries[:PAGE + 1], []
+        page, rows = entries[:store.traits.get("page", PAGE) + 1], []
         for key, version, body in page:
             fields = element("Key", key), element("VersionId", version), element("Owner", element("ID", "site"))
             rows.append(element("DeleteMarker", *fields) if body is None else element("Version", *fields, element("Size", len(body))))

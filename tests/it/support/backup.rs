@@ -82,3 +82,23 @@ pub async fn values(owner: &Client, bucket: &str) -> Vec<Value> {
     }
     lines
 }
+
+/// Waits until the backups have everything that was written so far, and returns a time that
+/// restores it.
+pub async fn saved_moment(client: &Client) -> String {
+    let now = ringfort::base::time::rfc3339(ringfort::base::time::WallTime::now().as_millis() + 50);
+    super::eventually("an increment", async || {
+        let listed = ask(client, "GET", "/v1/restore-points", "").await.json();
+        let mut spans = listed["spans"]
+            .as_array()?
+            .iter()
+            .filter(|span| span["of_this_cluster"] == true);
+        spans.find_map(|span| {
+            span["until"]
+                .as_str()
+                .filter(|until| *until > now.as_str())
+                .map(str::to_owned)
+        })
+    })
+    .await
+}

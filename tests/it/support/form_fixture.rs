@@ -217,6 +217,7 @@ impl Fixture {
         let values: &[(&str, &str)] = &[
             ("backup_every", "1441m"),
             ("backup_keep", "13"),
+            ("backup_increments", "59m"),
             ("backup_space", "17%"),
             ("backup_key", age_key),
             ("backup_without", "sent, odd"),

@@ -113,6 +113,7 @@ pub const FORMS: &[(Kind, &str, &[&str])] = &[
         "/sinks/{name}/{action}",
         &["Drop *", "Remove *", "Resend *", "Start the copy"],
     ),
+    (Kind::Action, "/settings/backups/to-time", &["*"]),
     (Kind::GuardedAction, "/settings/backups/promote", &["*"]),
     (Kind::GuardedAction, "/site/copy", &["*"]),
     (Kind::GuardedAction, "/site/remove", &["*"]),

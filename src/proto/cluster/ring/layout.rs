@@ -268,6 +268,21 @@ impl Assignment {
         self.read_list().quorum_rule(replication).covering_size
     }
 
+    /// Returns how many owners must hold a version for every read quorum to include it. If the read
+    /// and write quorums need not overlap, returns the write quorum, which is all that an
+    /// acknowledged write is sure to reach.
+    pub fn stable_owner_count(&self, replication: BucketReplication) -> usize {
+        let rule = self.read_list().quorum_rule(replication);
+        let overlapping_count = (rule.owners.len() + 1).saturating_sub(rule.read_size);
+        overlapping_count.min(rule.write_size)
+    }
+
+    /// Whether every read quorum includes an owner of every write quorum.
+    pub fn do_quorums_overlap(&self, replication: BucketReplication) -> bool {
+        let rule = self.read_list().quorum_rule(replication);
+        rule.read_size + rule.write_size > rule.owners.len()
+    }
+
     /// The distinct nodes that a write is sent to, in order of preference.
     pub fn write_owners(&self, replication: BucketReplication) -> impl Iterator<Item = NodeId> {
         let current_owners = self.current.quorum_rule(replication).owners;

@@ -1,0 +1,167 @@
+//! `/v1/restore-points` lists the times that the automatic backups can restore, and restores the
+//! cluster or some of its buckets as they were at such a time.
+
+use std::collections::BTreeSet;
+
+use axum::extract::{Request, State};
+use axum::response::Response;
+use axum::{Extension, Json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::backup::respond_with_progress;
+use crate::describe::{self, OperationSpec, ResponseSpec, response};
+use crate::endpoint::{Describe, Routes};
+use ringfort_backup::chain::catalog::{BackupPlace, Origin, RestorableSpans};
+use ringfort_backup::restore::to_time::{RestorePlan, RestoreToTime};
+use ringfort_backup::restore::{RestoreOptions, RestoreReport};
+use ringfort_base::redact::Redacted;
+use ringfort_http::body;
+use ringfort_http::problem::Problem;
+use ringfort_http::route::Route;
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+
+pub const PATH: &str = "/v1/restore-points";
+pub const PLAN_PATH: &str = "/v1/restore-points/plan";
+pub const RESTORE_PATH: &str = "/v1/restore-points/restore";
+
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(
+                PATH,
+                Need::Admin,
+                "List the periods that can be restored to the minute",
+                list,
+            )
+            .described(|| describe::ok::<RestorableSpans>("The periods, by cluster and place")),
+            Route::post(
+                PLAN_PATH,
+                Need::Admin,
+                "Show what a restore to a time would do",
+                plan,
+            )
+            .described(|| {
+                describe_request(response::json::<RestorePlan>(
+                    200,
+                    "The plan; nothing was changed",
+                ))
+            }),
+            Route::post(
+                RESTORE_PATH,
+                Need::Admin,
+                "Restore the cluster or some buckets to a time",
+                restore,
+            )
+            .described(|| {
+                describe_request(response::json::<RestoreReport>(200, "The restore report"))
+            }),
+        ],
+        path_parameters: Vec::new(),
+    }
+}
+
+fn describe_request(success: ResponseSpec) -> OperationSpec {
+    describe::resource_mutation()
+        .with_responses(&[
+            success,
+            response::problem(404, "No backup reaches back to that time"),
+            response::problem(502, "S3 is unreachable or refuses the request"),
+        ])
+        .json_body::<RestoreToTimeRequest>(
+            json!({ "at": "10m", "buckets": ["airports"], "as": "airports-before" }),
+        )
+}
+
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreToTimeRequest {
+    /// A time with its zone, how long ago such as `10m`, or `now`. The newest saved moment that is
+    /// not after it is restored.
+    pub at: String,
+    /// Restore only these buckets. Without any, everything is restored into a new cluster.
+    #[serde(default)]
+    pub buckets: Vec<String>,
+    /// Restore the one bucket under this new name.
+    #[serde(default, rename = "as")]
+    pub new_name: Option<String>,
+    /// If a bucket exists, replace its content.
+    #[serde(default)]
+    pub replace: bool,
+    /// Use only the backups in this place. By default, the one with the later moment is used.
+    #[serde(default)]
+    pub place: Option<BackupPlace>,
+    /// The id of the cluster that made the backups. By default it is this cluster, or the only
+    /// other one if this cluster is empty.
+    #[serde(default)]
+    pub cluster: Option<String>,
+    /// Let the restored cluster replace the original at once, instead of becoming a copy.
+    #[serde(default)]
+    pub promote: bool,
+    /// The buckets to restore empty, without their values.
+    #[serde(default, rename = "without")]
+    pub excluded_buckets: BTreeSet<String>,
+    /// Keep the app stopped until an admin starts it.
+    #[serde(default)]
+    pub hold_app: bool,
+    /// Do not restore the app.
+    #[serde(default)]
+    pub without_app: bool,
+    /// The contents of the `age-keygen` key file, to decrypt the backups. The machine does not store
+    /// the key.
+    #[serde(default, rename = "key")]
+    pub key_file_text: Option<String>,
+}
+
+async fn read_request(
+    node: &Node,
+    headers: &axum::http::HeaderMap,
+    body: axum::body::Body,
+) -> Result<RestoreToTime, Problem> {
+    let request: RestoreToTimeRequest = body::read_json(node, headers, body).await?;
+    Ok(RestoreToTime {
+        at_ms: node.backups.parse_restore_time(&request.at)?,
+        origin: Origin {
+            place: request.place,
+            cluster: request.cluster,
+        },
+        buckets: request.buckets,
+        options: RestoreOptions {
+            new_name: request.new_name,
+            replaces_existing: request.replace,
+            promotes_cluster: request.promote,
+            skips_app: request.without_app,
+            excluded_buckets: request.excluded_buckets,
+            suspends_app: request.hold_app,
+            key_file_text: request.key_file_text.map(Redacted::new),
+            ..RestoreOptions::default()
+        },
+    })
+}
+
+async fn list(State(node): State<Node>) -> Json<RestorableSpans> {
+    Json(Box::pin(node.backups.restorable_spans()).await)
+}
+
+async fn plan(State(node): State<Node>, request: Request) -> Result<Json<RestorePlan>, Problem> {
+    let (parts, body) = request.into_parts();
+    let request = read_request(&node, &parts.headers, body).await?;
+    Ok(Json(Box::pin(node.backups.plan_restore(&request)).await?))
+}
+
+async fn restore(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    let request = read_request(&node, &parts.headers, body).await?;
+
+    respond_with_progress(&parts.headers, move |progress| async move {
+        Box::pin(node.backups.restore_to_time(&caller, request, progress)).await
+    })
+    .await
+}

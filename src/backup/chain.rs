@@ -1,0 +1,474 @@
+//! Turns automatic backups into chains. A *chain* is a full backup, its *base*, followed by an
+//! increment each minute, so that any minute can be restored (ADR 58).
+//!
+//! This module starts a chain with each automatic backup, and decides when a base is needed ahead
+//! of schedule. [`extend`] adds the increments, and [`check`] verifies the files.
+
+pub mod catalog;
+pub mod check;
+mod content;
+pub mod extend;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::files::folder;
+use crate::{Backups, plan};
+use content::Definitions;
+use ringfort_base::checksum;
+use ringfort_base::time::{self, MonotonicTime};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_kv::snapshot::Snapshot;
+use ringfort_kv::snapshot::increment::Increment;
+use ringfort_proto::alarm_code::Code;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::chains::{Chain, ChainCommand, Conditions, Destination, Tip};
+use ringfort_proto::level::FormatLevel;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::random_u64;
+
+/// The shortest time between two bases that replace a failed chain. It doubles with each such base,
+/// so that a lasting fault cannot fill the destination with bases.
+const REPLACEMENT_GAP_MIN: Duration = Duration::from_mins(5);
+/// How long each node waits after its predecessor before it replaces a chain in a directory.
+const REPLACEMENT_STAGGER: Duration = Duration::from_secs(90);
+/// A destination that has needed a base for this long counts as failing.
+const MISSING_CHAIN_TOLERANCE: Duration = Duration::from_mins(10);
+/// How long a restore waits for the increment that lets it be undone.
+const REQUESTED_INCREMENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What this node knows about the chains, beyond the control state.
+#[derive(Default)]
+pub(crate) struct LocalChains {
+    /// The ids of the chains whose bases this node is writing.
+    writing_bases: Arc<Mutex<BTreeSet<u64>>>,
+    by_destination: Mutex<BTreeMap<Destination, DestinationState>>,
+    /// When a damaged or missing file was last found, and its description.
+    damage: Mutex<Option<(Instant, String)>>,
+    pub folder_sizes: folder::Sizes,
+    pub counters: extend::Counters,
+}
+
+#[derive(Default)]
+struct DestinationState {
+    /// Why this node's attempts to start or extend a chain fail.
+    failure: Option<String>,
+    /// Since when this node has seen the need for a base ahead of schedule.
+    base_needed_since: Option<Instant>,
+    /// When this node last began a base to replace a failed chain, and the gap until the next one.
+    last_replacement: Option<(Instant, Duration)>,
+    /// The settings to which `last_replacement` applies. A change of settings is no failure.
+    settings_digest: Option<u64>,
+    /// Whether this node has stored a base. The cluster's list of backups shows that only later.
+    has_stored_base: bool,
+}
+
+/// A chain whose base is being written.
+pub(crate) struct NewChain {
+    registration: Registration,
+    /// The chain's first revision, apart from the name and size of the base.
+    chain: Chain,
+    tip: Tip,
+    pub snapshot: Arc<Snapshot>,
+}
+
+/// While this value exists, the chain with this id does not count as abandoned.
+struct Registration {
+    id: u64,
+    writing_bases: Arc<Mutex<BTreeSet<u64>>>,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.writing_bases.lock().remove(&self.id);
+    }
+}
+
+impl NewChain {
+    /// The time of the base's snapshot.
+    pub fn at_ms(&self) -> u64 {
+        self.tip.newest_ms
+    }
+}
+
+impl Backups {
+    /// A hash of the settings under which this node writes increments to a destination. `None` if
+    /// it writes none there. A chain continues only under the settings of its base.
+    fn chain_settings_digest(&self, destination: Destination) -> Option<u64> {
+        let settings = self.configuration.current();
+        if settings.backup_increment_interval.is_none()
+            || self.control.state().level() < FormatLevel::FOUR
+        {
+            return None;
+        }
+
+        let location = match destination {
+            Destination::Directory => settings.local_backups.as_ref()?.dir.display().to_string(),
+            Destination::S3 => {
+                let folder = &settings.s3_backups.as_ref()?.dir;
+                format!("{}/{}", folder.url, folder.prefix)
+            }
+        };
+        let keys = settings.backup_keys.iter().map(ToString::to_string);
+        let lines: Vec<_> = [location]
+            .into_iter()
+            .chain(keys)
+            .chain(self.excluded_buckets())
+            .collect();
+        Some(checksum::sha256_u64(&[lines.join("\n").as_bytes()]))
+    }
+
+    fn conditions(&self, id: u64, chain: &Chain) -> Conditions {
+        let local_node = self.cluster.identity.node;
+        let interval = self.configuration.current().backup_increment_interval;
+        Conditions {
+            local_node,
+            now_ms: self.cluster.latest_time_ms(),
+            settings_digest: self.chain_settings_digest(chain.destination),
+            interval: interval.unwrap_or_default(),
+            request_count: self.control.state().sections.backup_chains.request_count,
+            rank: self.schedule_slot().0,
+            is_writer_up: chain.writer == local_node || self.cluster.is_up(chain.writer),
+            is_writer_failing: self.cluster.has_alarm(chain.writer, Code::BackupFailed),
+            is_writing_base: self.chains.writing_bases.lock().contains(&id),
+            is_short_of_space: self.disk.check_space().is_err(),
+        }
+    }
+
+    /// Returns once this node's control state has the change.
+    async fn propose(&self, command: ChainCommand) -> Result<(), NodeError> {
+        self.control
+            .raft
+            .propose(Command::BackupChain(command))
+            .await?;
+        self.control.raft.catch_up().await?;
+        Ok(())
+    }
+
+    /// Whether this node should write a base now, ahead of schedule, because the destination has no
+    /// chain that can go on.
+    pub(crate) fn needs_base(&self, destination: Destination) -> bool {
+        let state = self.control.state();
+        let chains = &state.sections.backup_chains;
+        let is_base_running = chains
+            .of(destination)
+            .any(|(id, chain)| chain.tip.is_none() && self.conditions(id, chain).is_writer_up);
+        let is_any_disk_full = self
+            .cluster
+            .live_nodes()
+            .into_iter()
+            .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
+
+        // The first backup of a cluster is left to the schedule.
+        let settings_digest = self.chain_settings_digest(destination);
+        let has_stored_base = self
+            .chains
+            .by_destination
+            .lock()
+            .get(&destination)
+            .is_some_and(|it| it.has_stored_base);
+        let may_start = settings_digest.is_some()
+            && (has_stored_base || self.coverage.newest_backup_ms().is_some())
+            && !is_base_running
+            && !is_any_disk_full;
+        let active_chain = chains.active(destination);
+        let is_needed = may_start
+            && active_chain
+                .is_none_or(|(id, chain, _)| chain.needs_new_base(&self.conditions(id, chain)));
+
+        let mut by_destination = self.chains.by_destination.lock();
+        let local_state = by_destination.entry(destination).or_default();
+        if std::mem::replace(&mut local_state.settings_digest, settings_digest) != settings_digest {
+            local_state.last_replacement = None;
+        }
+        if !is_needed {
+            local_state.base_needed_since = None;
+            return false;
+        }
+        if active_chain.is_some_and(|(_, _, tip)| tip.is_too_long()) {
+            return true;
+        }
+
+        // Uploads to S3 are coordinated by their scheduler.
+        let stagger = match destination {
+            Destination::Directory => {
+                REPLACEMENT_STAGGER * u32::try_from(self.schedule_slot().0).unwrap_or(0)
+            }
+            Destination::S3 => Duration::ZERO,
+        };
+        local_state
+            .base_needed_since
+            .get_or_insert_with(time::mono)
+            .elapsed()
+            >= stagger
+            && local_state
+                .last_replacement
+                .is_none_or(|(began_at, gap)| began_at.elapsed() >= gap)
+    }
+
+    /// Registers a chain and takes the snapshot of its base. `None` if the backup gets no
+    /// increments. A failure is only recorded, because an ordinary backup is better than none.
+    pub(crate) async fn begin_chain(&self, destination: Destination) -> Option<NewChain> {
+        let settings_digest = self.chain_settings_digest(destination)?;
+        self.record_replacement(destination);
+
+        let result = Box::pin(self.try_begin_chain(destination, settings_digest)).await;
+        result
+            .inspect_err(|error| self.record_chain_failure(destination, error))
+            .ok()
+    }
+
+    /// If the base that begins now replaces a failed chain, lengthens the gap until the next one.
+    fn record_replacement(&self, destination: Destination) {
+        let interval = self.configuration.current().backup_interval;
+        let mut by_destination = self.chains.by_destination.lock();
+        let local_state = by_destination.entry(destination).or_default();
+        if local_state.base_needed_since.take().is_none() {
+            return;
+        }
+
+        let gap = match local_state.last_replacement {
+            Some((began_at, gap)) if began_at.elapsed() < 2 * interval => (2 * gap).min(interval),
+            Some(_) | None => REPLACEMENT_GAP_MIN,
+        };
+        local_state.last_replacement = Some((time::mono(), gap));
+    }
+
+    async fn try_begin_chain(
+        &self,
+        destination: Destination,
+        settings_digest: u64,
+    ) -> Result<NewChain, NodeError> {
+        let id = random_u64();
+        let writing_bases = Arc::clone(&self.chains.writing_bases);
+        writing_bases.lock().insert(id);
+        let registration = Registration { id, writing_bases };
+
+        let writer = self.cluster.identity.node;
+        let at_ms = self.cluster.latest_time_ms();
+        self.propose(ChainCommand::Begin {
+            id,
+            destination,
+            writer,
+            at_ms,
+        })
+        .await?;
+
+        let snapshot = self.take_chain_snapshot().await?;
+        let at_ms = self.cluster.latest_time_ms();
+        let state = &snapshot.view.state;
+        let chain = state
+            .sections
+            .backup_chains
+            .by_id
+            .get(&id)
+            .ok_or(NodeError::Busy)?;
+
+        // The base reads each key from a read quorum only. It can therefore miss a write that is
+        // in flight, and this comparison of all replicas keeps such writes ahead of the cursor.
+        let mut changes = Increment::new(&self.kv, &snapshot, chain.cursor.clone());
+        while changes.next_batch(|_| false).await?.is_some() {}
+
+        let buckets = plan::select_buckets(
+            &snapshot.view,
+            &self.store,
+            writer,
+            &self.excluded_buckets(),
+        );
+        Ok(NewChain {
+            registration,
+            chain: Chain {
+                revision: 1,
+                cursor: changes.into_cursor(),
+                current_at_ms: at_ms,
+                ..chain.clone()
+            },
+            tip: Tip {
+                base_name: String::new(),
+                base_bytes: 0,
+                increment_bytes: 0,
+                increment_count: 0,
+                newest_ms: at_ms,
+                buckets: buckets.iter().map(|planned| planned.bucket.id).collect(),
+                definitions_digest: Definitions::of(state, &buckets)?.digest,
+                settings_digest,
+            },
+            snapshot,
+        })
+    }
+
+    /// Takes a snapshot. If machines are missing, the error names a bucket that needs them.
+    async fn take_chain_snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
+        self.kv.take_snapshot().await.map_err(|error| {
+            let view = self.control.view();
+            let live_nodes = Vec::from_iter(self.cluster.live_nodes());
+            let mut buckets = view.state.visible_buckets();
+            match buckets
+                .find(|(_, bucket)| view.check_read_quorums(bucket.id, &live_nodes).is_err())
+            {
+                Some((name, _)) => NodeError::Unprocessable(format!(
+                    "too few of the machines that store bucket `{name}` are up"
+                )),
+                None => error,
+            }
+        })
+    }
+
+    /// Makes a chain the active one of its destination, once `store_checksum` has stored the
+    /// checksum of its base.
+    pub(crate) async fn complete_chain(
+        &self,
+        new_chain: NewChain,
+        (base_name, base_bytes): (String, u64),
+        store_checksum: impl Future<Output = Result<(), NodeError>>,
+    ) {
+        let NewChain {
+            registration,
+            mut chain,
+            tip,
+            ..
+        } = new_chain;
+        let destination = chain.destination;
+        self.chains
+            .by_destination
+            .lock()
+            .entry(destination)
+            .or_default()
+            .has_stored_base = true;
+        chain.tip = Some(Tip {
+            base_name,
+            base_bytes,
+            ..tip
+        });
+
+        let command = ChainCommand::Advance {
+            id: registration.id,
+            chain: Box::new(chain),
+        };
+        let result = async {
+            store_checksum.await?;
+            self.propose(command).await
+        };
+        match result.await {
+            Ok(()) => self.clear_chain_failure(destination),
+            Err(error) => self.record_chain_failure(destination, &error),
+        }
+    }
+
+    fn record_chain_failure(&self, destination: Destination, error: &NodeError) {
+        tracing::warn!(%error, ?destination, "no increment was saved");
+        ringfort_runtime::worker::record_error(error);
+        let mut by_destination = self.chains.by_destination.lock();
+        by_destination.entry(destination).or_default().failure = Some(error.to_string());
+    }
+
+    fn clear_chain_failure(&self, destination: Destination) {
+        self.chains
+            .by_destination
+            .lock()
+            .entry(destination)
+            .or_default()
+            .failure = None;
+    }
+
+    /// Why a destination gets no increments, if this node is to blame or has tried in vain.
+    pub(crate) fn chain_failure(&self, destination: Destination) -> Option<String> {
+        /// A running increment counts as stalled after this time.
+        const OVERDUE: Duration = Duration::from_mins(30);
+
+        self.chain_settings_digest(destination)?;
+        let state = self.control.state();
+        let (failure, base_needed_since) = self
+            .chains
+            .by_destination
+            .lock()
+            .get(&destination)
+            .map_or_default(|it| (it.failure.clone(), it.base_needed_since));
+        let Some((id, chain, _)) = state.sections.backup_chains.active(destination) else {
+            let is_overdue =
+                base_needed_since.is_some_and(|since| since.elapsed() > MISSING_CHAIN_TOLERANCE);
+            let reason = failure
+                .or_else(|| is_overdue.then(|| "they wait for the next full backup".to_owned()))?;
+            return Some(format!("increments cannot start: {reason}"));
+        };
+
+        // One failed attempt is no news: machines restart, and the retry follows within seconds.
+        let Conditions {
+            now_ms,
+            interval,
+            local_node,
+            ..
+        } = self.conditions(id, chain);
+        let age = Duration::from_millis(now_ms.saturating_sub(chain.current_at_ms));
+        let reason = match failure {
+            Some(reason)
+                if age
+                    > interval
+                        + interval.clamp(Duration::from_secs(10), Duration::from_mins(1)) =>
+            {
+                reason
+            }
+            None if chain.writer == local_node && age > interval + OVERDUE => {
+                "the next one has not finished".to_owned()
+            }
+            Some(_) | None => return None,
+        };
+        Some(format!(
+            "the newest increment is from {}: {reason}",
+            time::rfc3339(chain.current_at_ms)
+        ))
+    }
+
+    /// The time up to which the automatic backups have every change.
+    pub(crate) fn current_at_ms(&self) -> Option<u64> {
+        let state = self.control.state();
+        let chains = state.sections.backup_chains.by_id.values();
+        chains
+            .filter(|chain| chain.tip.is_some())
+            .map(|chain| chain.current_at_ms)
+            .max()
+    }
+
+    /// Whether an increment can save a bucket's present content now.
+    pub(crate) fn can_save_bucket(&self, name: &str) -> bool {
+        self.current_at_ms().is_some() && !self.excluded_buckets().contains(name)
+    }
+
+    /// Has an increment saved at once, and returns a time that restores it. `None` if this node
+    /// makes no increments.
+    pub(crate) async fn save_increment_now(&self) -> Result<Option<u64>, NodeError> {
+        if self.current_at_ms().is_none() {
+            let destinations = [Destination::Directory, Destination::S3];
+            if destinations
+                .into_iter()
+                .all(|it| self.chain_settings_digest(it).is_none())
+            {
+                return Ok(None);
+            }
+            return Err(NodeError::Unprocessable(
+                "increments wait for the next full backup".to_owned(),
+            ));
+        }
+        self.propose(ChainCommand::RequestIncrement).await?;
+
+        let request_count = self.control.state().sections.backup_chains.request_count;
+        let deadline = MonotonicTime::now() + REQUESTED_INCREMENT_TIMEOUT;
+        loop {
+            let view = self.control.view();
+            let mut chains = view.state.sections.backup_chains.by_id.values();
+            if let Some(chain) =
+                chains.find(|chain| chain.tip.is_some() && chain.served_requests >= request_count)
+            {
+                return Ok(Some(chain.current_at_ms));
+            }
+            if !self.control.wait_for_index(view.index + 1, deadline).await {
+                return Err(NodeError::Unprocessable(
+                    "`ringfort backups` shows why it is late".to_owned(),
+                ));
+            }
+        }
+    }
+}

@@ -1,0 +1,636 @@
+//! Finds the backup chains on all machines and in S3, and the moments that they can restore.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use crate::files::{BaseFile, folder};
+use crate::s3::chain::S3Store;
+use crate::{Backups, files, refusal_error};
+use ringfort_base::id::NodeId;
+use ringfort_base::{sort, time};
+use ringfort_proto::control::chains::{Chains, Destination};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
+use ringfort_proto::kv::backup::chain_files::{self, ChainFiles, Checksum, Gap};
+use ringfort_proto::kv::backup::{self, ENCRYPTED_SUFFIX};
+use ringfort_proto::level::FormatLevel;
+use ringfort_proto::refusal::Reason;
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, json_response};
+use ringfort_runtime::disk::BodyChunks;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// The name of a base has a machine's own time, which may be this far ahead of the base's moment.
+const NAME_TIME_SLACK_MS: u64 = 300_000;
+/// A moment is looked for in this many chains before it. Chains overlap while a base is written.
+const CANDIDATE_CHAINS_MAX: usize = 3;
+const BUFFERED_CHUNKS_MAX: usize = 4;
+
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+pub enum BackupPlace {
+    // The backup directories of the cluster's machines.
+    Machines,
+    S3,
+}
+
+impl BackupPlace {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Machines => "machines",
+            Self::S3 => "s3",
+        }
+    }
+
+    /// The place as a phrase, such as "in S3".
+    pub fn phrase(self) -> &'static str {
+        match self {
+            Self::Machines => "on the machines",
+            Self::S3 => "in S3",
+        }
+    }
+}
+
+impl std::str::FromStr for BackupPlace {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut places = [Self::Machines, Self::S3].into_iter();
+        places
+            .find(|place| place.name() == text)
+            .ok_or("give `machines` or `s3`")
+    }
+}
+
+/// A period in which the backups of one cluster can be restored to the minute.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RestorableSpan {
+    pub place: BackupPlace,
+    /// The id of the cluster that made the backups.
+    pub cluster: String,
+    pub of_this_cluster: bool,
+    pub from: String,
+    pub until: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RestorableSpans {
+    pub spans: Vec<RestorableSpan>,
+    /// The machines that did not respond, and why S3 could not be read.
+    pub notes: Vec<String>,
+}
+
+/// A machine's response to [`DiagnosisQuery::BackupBases`].
+#[derive(Serialize, Deserialize)]
+pub struct MachineBases {
+    node: NodeId,
+    bases: Vec<BaseFile>,
+    /// Why the machine could not list its backups.
+    failure: Option<String>,
+}
+
+#[derive(Clone)]
+pub(crate) enum Location {
+    Machine(NodeId),
+    S3(Arc<S3Store>),
+}
+
+#[derive(Clone)]
+pub(crate) struct Base {
+    pub location: Location,
+    pub file: BaseFile,
+}
+
+/// A file of a chain, as a restore or a check reads it.
+#[derive(Clone)]
+pub(crate) struct ChainFile {
+    /// The path, relative to the backup directory.
+    pub path: String,
+    pub bytes: u64,
+    pub checksum: Checksum,
+    pub at_ms: u64,
+    /// The moment that the file builds on. `None` for a base.
+    pub previous_ms: Option<u64>,
+}
+
+/// A moment that can be restored.
+pub(crate) struct RestorePoint {
+    pub base: Base,
+    pub at_ms: u64,
+    /// The base, and then the increments up to the moment.
+    pub files: Vec<ChainFile>,
+    pub notes: Vec<String>,
+}
+
+/// The newest moment of one chain up to a requested time.
+struct Candidate<'b> {
+    base: &'b Base,
+    moment_ms: u64,
+    files: Result<Vec<ChainFile>, Gap>,
+    /// Whether the chain still takes increments.
+    is_active: bool,
+}
+
+/// Which backups a restore may use. `None` allows any.
+#[derive(Debug, Clone, Default)]
+pub struct Origin {
+    pub place: Option<BackupPlace>,
+    pub cluster: Option<String>,
+}
+
+impl Base {
+    pub fn place(&self) -> BackupPlace {
+        match self.location {
+            Location::Machine(_) => BackupPlace::Machines,
+            Location::S3(_) => BackupPlace::S3,
+        }
+    }
+
+    pub fn is_encrypted(&self) -> bool {
+        self.file.name.ends_with(ENCRYPTED_SUFFIX)
+    }
+
+    fn name_ms(&self) -> u64 {
+        backup::parse_start_ms(&self.file.name).unwrap_or(0)
+    }
+
+    /// The files that restore `moment_ms`.
+    pub fn files_for(&self, chain: &ChainFiles, moment_ms: u64) -> Result<Vec<ChainFile>, Gap> {
+        let folder = chain_files::folder_of(&self.file.name);
+        let base = ChainFile {
+            path: self.file.name.clone(),
+            bytes: self.file.bytes,
+            checksum: chain.base_checksum,
+            at_ms: chain.base_ms,
+            previous_ms: None,
+        };
+        let increments = chain
+            .path_to(moment_ms)?
+            .into_iter()
+            .map(|increment| ChainFile {
+                path: format!("{folder}/{}", increment.name),
+                bytes: increment.bytes,
+                checksum: increment.checksum,
+                at_ms: increment.link.at_ms,
+                previous_ms: Some(increment.link.previous_ms),
+            });
+        Ok([base].into_iter().chain(increments).collect())
+    }
+
+    pub fn describe_gap(&self, gap: Gap) -> String {
+        format!(
+            "the increment {}/ringfort-{}-… {} is missing, so its chain can be restored only up to {}",
+            chain_files::folder_of(&self.file.name),
+            gap.missing_ms,
+            self.place().phrase(),
+            time::rfc3339(gap.intact_until_ms)
+        )
+    }
+
+    pub fn describe_damage(&self, file: &ChainFile) -> String {
+        let effect = match file.previous_ms {
+            Some(previous_ms) => format!(
+                "its chain can be restored only up to {}",
+                time::rfc3339(previous_ms)
+            ),
+            None => format!(
+                "only times before {} can be restored from there",
+                time::rfc3339(file.at_ms)
+            ),
+        };
+        format!(
+            "{} {} does not match its checksum, so {effect}",
+            file.path,
+            self.place().phrase()
+        )
+    }
+}
+
+impl Backups {
+    /// The backups in this machine's directories, of any cluster. Some may have no chain.
+    pub async fn local_bases(&self) -> MachineBases {
+        let dirs = self.local_dirs();
+        let list = move || {
+            let mut bases = Vec::new();
+            for dir in dirs {
+                for (_, file) in files::list(&dir)? {
+                    if let Some(cluster) = files::read_cluster_id(&dir.join(&file.name)) {
+                        bases.push(BaseFile {
+                            name: file.name,
+                            cluster,
+                            bytes: file.bytes,
+                        });
+                    }
+                }
+            }
+            Ok(bases)
+        };
+
+        let result = worker::run_blocking_io("listing backups", list).await;
+        MachineBases {
+            node: self.cluster.identity.node,
+            failure: result
+                .as_ref()
+                .err()
+                .map(|error| format!("{}: {error}", self.cluster.identity.name)),
+            bases: result.unwrap_or_default(),
+        }
+    }
+
+    /// This machine's own chains of this cluster, or all of this cluster's in S3.
+    pub(super) async fn own_bases(&self, destination: Destination) -> Result<Vec<Base>, NodeError> {
+        let identity = &self.cluster.identity;
+        let mut bases = match destination {
+            Destination::S3 => self.s3_bases().await?,
+            Destination::Directory => {
+                let MachineBases {
+                    node,
+                    bases,
+                    failure,
+                } = self.local_bases().await;
+                if let Some(failure) = failure {
+                    return Err(NodeError::Unprocessable(failure));
+                }
+                let bases = bases.into_iter().map(|file| Base {
+                    location: Location::Machine(node),
+                    file,
+                });
+                let is_own = |base: &Base| {
+                    backup::without_encrypted_suffix(&base.file.name)
+                        == backup::file_name(&identity.name, base.name_ms())
+                };
+                bases.filter(is_own).collect()
+            }
+        };
+        bases.retain(|base| base.file.cluster == identity.cluster.to_string());
+        Ok(bases)
+    }
+
+    async fn s3_bases(&self) -> Result<Vec<Base>, NodeError> {
+        let settings = self.configuration.current();
+        let Some(schedule) = &settings.configured().s3_backups else {
+            return Ok(Vec::new());
+        };
+        let store = Arc::new(self.s3_store(schedule.dir.clone()));
+        let files = store.list_bases().await?.into_iter();
+        Ok(files
+            .map(|file| Base {
+                location: Location::S3(Arc::clone(&store)),
+                file,
+            })
+            .collect())
+    }
+
+    /// The bases of each cluster in each place, the newest first. Also returns what could not be
+    /// listed.
+    async fn all_bases(
+        &self,
+        place: Option<BackupPlace>,
+    ) -> (BTreeMap<(String, BackupPlace), Vec<Base>>, Vec<String>) {
+        let mut bases = Vec::new();
+        let mut notes = Vec::new();
+        if place != Some(BackupPlace::S3) {
+            let query = self.cluster.query_all(
+                DiagnosisQuery::BackupBases,
+                DIAGNOSIS_TIMEOUT,
+                self.local_bases(),
+            );
+            let (mut machines, unanswered) = query.await;
+            notes.extend(
+                unanswered
+                    .iter()
+                    .map(|it| format!("{}: {}", it.machine, it.why)),
+            );
+
+            // Machines may share a directory. Read such a chain here, and not through a peer.
+            sort::by_key(&mut machines, |machine| {
+                machine.node != self.cluster.identity.node
+            });
+            let mut names = BTreeSet::new();
+            for MachineBases {
+                node,
+                bases: files,
+                failure,
+            } in machines
+            {
+                notes.extend(failure);
+                let new_files = files
+                    .into_iter()
+                    .filter(|file| names.insert(file.name.clone()));
+                bases.extend(new_files.map(|file| Base {
+                    location: Location::Machine(node),
+                    file,
+                }));
+            }
+        }
+        if place != Some(BackupPlace::Machines) {
+            match crate::s3::with_list_timeout(self.s3_bases()).await {
+                Ok(s3_bases) => bases.extend(s3_bases),
+                Err(error) => notes.push(format!("S3: {error}")),
+            }
+        }
+
+        sort::by_key(&mut bases, |base| std::cmp::Reverse(base.name_ms()));
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for base in bases {
+            groups
+                .entry((base.file.cluster.clone(), base.place()))
+                .or_default()
+                .push(base);
+        }
+        (groups, notes)
+    }
+
+    /// Responds to a peer's [`DiagnosisQuery::BackupChain`].
+    pub async fn handle_chain_request(&self, base_name: &str) -> DiagnosisResponse {
+        match self.list_local_chain(base_name).await {
+            Ok(listing) => json_response(&listing),
+            Err(error) => DiagnosisResponse::Refused(error.to_string()),
+        }
+    }
+
+    async fn list_local_chain(&self, base_name: &str) -> Result<Vec<(String, u64)>, NodeError> {
+        if backup::parse_start_ms(base_name).is_none() || base_name.contains('/') {
+            return Ok(Vec::new());
+        }
+        let folders: Vec<_> = self
+            .local_dirs()
+            .iter()
+            .map(|dir| folder::of_base(&dir.join(base_name)))
+            .collect();
+        worker::run_blocking_io("listing increments", move || {
+            let listings: io::Result<Vec<_>> =
+                folders.iter().map(|folder| folder::list(folder)).collect();
+            Ok(listings?.concat())
+        })
+        .await
+    }
+
+    /// Lists a base's chain. `None` if it has none.
+    pub(crate) async fn list_chain(&self, base: &Base) -> Result<Option<ChainFiles>, NodeError> {
+        let name = &base.file.name;
+        let listing = match &base.location {
+            Location::S3(store) => crate::s3::with_list_timeout(store.list_chain(name)).await?,
+            Location::Machine(node) if *node == self.cluster.identity.node => {
+                self.list_local_chain(name).await?
+            }
+            Location::Machine(node) => {
+                let unreadable = |why: &dyn std::fmt::Display| {
+                    NodeError::Unprocessable(format!(
+                        "the increments of {name} cannot be listed: {why}"
+                    ))
+                };
+                let query = DiagnosisQuery::BackupChain(name.clone());
+                let json = self
+                    .cluster
+                    .query_peer(*node, query, DIAGNOSIS_TIMEOUT)
+                    .await;
+                serde_json::from_slice(&json.map_err(|why| unreadable(&why))?.0)
+                    .map_err(|why| unreadable(&why))?
+            }
+        };
+        Ok(ChainFiles::parse(&listing))
+    }
+
+    /// The first of `bases` that has a chain.
+    async fn first_chain<'b>(
+        &self,
+        bases: impl Iterator<Item = &'b Base>,
+    ) -> Result<Option<(&'b Base, ChainFiles)>, NodeError> {
+        for base in bases {
+            if let Some(chain) = self.list_chain(base).await? {
+                return Ok(Some((base, chain)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The periods that can be restored, for each cluster and place.
+    pub async fn restorable_spans(&self) -> RestorableSpans {
+        let (groups, mut notes) = self.all_bases(None).await;
+        let mut spans = Vec::new();
+        for ((cluster, place), bases) in groups {
+            match self.span_of(&bases).await {
+                Ok(Some((from_ms, until_ms))) => spans.push(RestorableSpan {
+                    place,
+                    of_this_cluster: cluster == self.cluster.identity.cluster.to_string(),
+                    cluster,
+                    from: time::rfc3339(from_ms),
+                    until: time::rfc3339(until_ms),
+                }),
+                Ok(None) => {}
+                Err(error) => notes.push(error.to_string()),
+            }
+        }
+        RestorableSpans { spans, notes }
+    }
+
+    async fn span_of(&self, bases: &[Base]) -> Result<Option<(u64, u64)>, NodeError> {
+        let Some((newest_base, newest_chain)) = self.first_chain(bases.iter()).await? else {
+            return Ok(None);
+        };
+        let older_bases = bases
+            .iter()
+            .rev()
+            .take_while(|base| base.file.name != newest_base.file.name);
+        let oldest_chain = self
+            .first_chain(Vec::from_iter(older_bases).into_iter())
+            .await?;
+        let from_ms = oldest_chain.map_or(newest_chain.base_ms, |(_, chain)| chain.base_ms);
+
+        // While nothing changes, a chain gets no files. Its last file then restores all later times.
+        let last_ms = newest_chain.intact_until(u64::MAX);
+        let state = self.control.state();
+        let mut active_chains = state.sections.backup_chains.by_id.values();
+        let idle_chain = active_chains.find(|chain| {
+            chain.tip.as_ref().is_some_and(|tip| {
+                tip.base_name == newest_base.file.name && tip.newest_ms == last_ms
+            })
+        });
+        Ok(Some((
+            from_ms,
+            idle_chain.map_or(last_ms, |chain| chain.current_at_ms),
+        )))
+    }
+
+    /// Finds the newest moment that is not after `at_ms`. Refuses if that moment lies behind a gap
+    /// or before a backup without a chain, so that a restore never goes back further than the caller
+    /// expects.
+    pub(crate) async fn find_restore_point(
+        &self,
+        at_ms: u64,
+        origin: &Origin,
+        is_whole_restore: bool,
+    ) -> Result<RestorePoint, NodeError> {
+        // Read the tips before the listings, so that the listings must have each tip's file.
+        let state = self.control.state();
+        let (mut groups, notes) = self.all_bases(origin.place).await;
+        let clusters = groups.keys().map(|(cluster, _)| cluster).collect();
+        let cluster = self.choose_cluster(clusters, origin, is_whole_restore)?;
+        let has_other_clusters = groups.keys().any(|(other, _)| *other != cluster);
+        groups.retain(|(group_cluster, _), _| *group_cluster == cluster);
+
+        let mut candidates = Vec::new();
+        let mut chainless_bases = Vec::new();
+        for bases in groups.values() {
+            let chains = &state.sections.backup_chains;
+            candidates.extend(
+                self.best_candidate(bases, at_ms, chains, &mut chainless_bases)
+                    .await?,
+            );
+        }
+
+        let Some(best) = candidates.into_iter().rev().max_by_key(|it| it.moment_ms) else {
+            let details: String = notes.iter().map(|note| format!("; {note}")).collect();
+            let advice = if state.level() < FormatLevel::FOUR {
+                "increments begin at format level 4 (`ringfort update raise`)"
+            } else if has_other_clusters {
+                "`ringfort backups` shows the times that can be restored; those of another cluster need `--cluster`"
+            } else {
+                "`ringfort backups` shows the times that can be restored"
+            };
+            let at = time::rfc3339(at_ms);
+            let why = format!("no backup with increments reaches back to {at}{details}; {advice}");
+            return Err(Reason::NotFound.because(why).into());
+        };
+
+        let is_closer = |base: &&Base| best.moment_ms < base.name_ms() && base.name_ms() <= at_ms;
+        if let Some(base) = chainless_bases.into_iter().find(is_closer)
+            && !best.is_active
+        {
+            return Err(refusal_error(format!(
+                "the increments end at {}, and the full backup {} {} is newer; restore that one by its name, or give the earlier time",
+                time::rfc3339(best.moment_ms),
+                base.file.name,
+                base.place().phrase()
+            )));
+        }
+
+        Ok(RestorePoint {
+            files: best
+                .files
+                .map_err(|gap| refusal_error(best.base.describe_gap(gap)))?,
+            base: best.base.clone(),
+            at_ms: best.moment_ms,
+            notes,
+        })
+    }
+
+    /// The newest moment up to `at_ms` among the bases of one place, which are given newest first.
+    /// Adds the bases that it passes over for lack of a chain to `chainless_bases`.
+    async fn best_candidate<'b>(
+        &self,
+        bases: &'b [Base],
+        at_ms: u64,
+        chains: &Chains,
+        chainless_bases: &mut Vec<&'b Base>,
+    ) -> Result<Option<Candidate<'b>>, NodeError> {
+        let latest_name_ms = at_ms.saturating_add(NAME_TIME_SLACK_MS);
+        let mut candidates = Vec::new();
+        for base in bases {
+            if base.name_ms() > latest_name_ms {
+                continue;
+            }
+            let Some(chain) = self.list_chain(base).await? else {
+                chainless_bases.push(base);
+                continue;
+            };
+            let Some(listed_ms) = chain.moment_until(at_ms) else {
+                continue;
+            };
+
+            // The tip shows a gap at the end of the chain, which no later file would show.
+            let mut tips = chains.by_id.values().filter_map(|it| it.tip.as_ref());
+            let tip = tips.find(|tip| tip.base_name == base.file.name);
+            let tip_ms = tip
+                .map(|tip| tip.newest_ms)
+                .filter(|tip_ms| *tip_ms <= at_ms);
+            let moment_ms = listed_ms.max(tip_ms.unwrap_or(0));
+            let candidate = Candidate {
+                base,
+                moment_ms,
+                files: base.files_for(&chain, moment_ms),
+                is_active: tip.is_some(),
+            };
+
+            // An earlier chain has nothing newer than the active chain's increments, although a
+            // clock that was ahead may have given its files later times.
+            if candidate.is_active && (moment_ms > chain.base_ms || tip_ms.is_some()) {
+                return Ok(Some(candidate));
+            }
+            candidates.push(candidate);
+            if candidates.len() == CANDIDATE_CHAINS_MAX {
+                break;
+            }
+        }
+        Ok(candidates.into_iter().rev().max_by_key(|it| it.moment_ms))
+    }
+
+    /// The cluster whose backups are restored, unless `origin` names one. Only an empty cluster takes
+    /// another cluster's backups unasked, and only if it has none of its own.
+    fn choose_cluster(
+        &self,
+        clusters: BTreeSet<&String>,
+        origin: &Origin,
+        is_whole_restore: bool,
+    ) -> Result<String, NodeError> {
+        if let Some(cluster) = &origin.cluster {
+            return Ok(cluster.clone());
+        }
+
+        let this_cluster = self.cluster.identity.cluster.to_string();
+        let may_replace_a_site = is_whole_restore && self.is_cluster_empty();
+        if clusters.contains(&this_cluster) && !may_replace_a_site {
+            return Ok(this_cluster);
+        }
+        match *Vec::from_iter(clusters) {
+            [] => Ok(this_cluster),
+            [only] if self.is_cluster_empty() => Ok(only.clone()),
+            ref clusters => Err(refusal_error(format!(
+                "choose the cluster whose backups to restore (`--cluster`): {}; this one is {this_cluster}",
+                ringfort_proto::control::restore::quoted_list(clusters.iter().copied())
+            ))),
+        }
+    }
+
+    /// Streams a file of a chain.
+    pub(crate) fn read_chain_file(
+        self: &Arc<Self>,
+        location: &Location,
+        file: &ChainFile,
+    ) -> BodyChunks {
+        let node = match location {
+            Location::S3(store) => return store.read(file.path.clone(), file.bytes),
+            Location::Machine(node) => *node,
+        };
+
+        let this = Arc::clone(self);
+        let ChainFile { path, bytes, .. } = file.clone();
+        let (chunk_tx, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+        worker::spawn_producer("reading a backup", chunk_tx.clone(), async move {
+            let mut offset = 0;
+            while offset < bytes {
+                let chunk = match this.fetch_chunk(node, &path, offset).await {
+                    Ok(chunk) if chunk.is_empty() => return,
+                    Ok(chunk) => chunk,
+                    Err(error) => {
+                        let _receiver_dropped = chunk_tx.send(Err(io::Error::other(error))).await;
+                        return;
+                    }
+                };
+                offset += chunk.len() as u64;
+                if chunk_tx.send(Ok(chunk.into())).await.is_err() {
+                    return;
+                }
+            }
+        });
+        chunks
+    }
+}

@@ -1,0 +1,243 @@
+//! Verifies the files of backup chains against their checksums, at a limited rate. A damaged or
+//! missing file raises an alarm. If it belongs to the active chain, a new base follows.
+//!
+//! New files are verified soon after they were written. All files are verified again in each backup
+//! interval, or in every seventh in S3, where downloads cost money.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::catalog::{Base, ChainFile};
+use crate::Backups;
+use crate::digest::FileDigest;
+use ringfort_base::time;
+use ringfort_proto::control::chains::{Destination, Tip};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker::{self, Stop, Wake, Worker};
+
+/// A round of checks runs after this many intervals of increments.
+const INCREMENTS_PER_ROUND: u32 = 10;
+const S3_INTERVALS_PER_FULL_CHECK: u32 = 7;
+/// The check pauses after each MiB, so that it reads at most 16 MiB a second.
+const PAUSE_PER_MIB: Duration = Duration::from_micros(62_500);
+/// How long the alarm stays after the damage was last found.
+const ALARM_DURATION: Duration = Duration::from_hours(24);
+
+/// How far the check of one destination has come.
+#[derive(Default)]
+pub struct CheckProgress(BTreeMap<Destination, Checked>);
+
+struct Checked {
+    /// The files of the active chain up to this time are verified.
+    files_until_ms: u64,
+    /// The base of the chain to which `files_until_ms` applies. `None` before the first check.
+    base_name: Option<String>,
+    last_round_ms: u64,
+}
+
+impl Backups {
+    /// The description of the damage that was found in the last day.
+    pub(crate) fn recent_damage(&self) -> Option<String> {
+        let (found_at, description) = self.chains.damage.lock().clone()?;
+        (found_at.elapsed() < ALARM_DURATION).then_some(description)
+    }
+
+    /// Raises the alarm, and ends the chain of this base if it is active.
+    pub(crate) async fn report_damage(&self, base_name: &str, description: String) {
+        tracing::error!(description, "a backup is damaged");
+        *self.chains.damage.lock() = Some((time::mono(), description));
+
+        let state = self.control.state();
+        for (id, chain) in &state.sections.backup_chains.by_id {
+            if chain
+                .tip
+                .as_ref()
+                .is_some_and(|tip| tip.base_name == base_name)
+            {
+                self.end_chain(*id, None).await;
+            }
+        }
+    }
+
+    async fn check_destination(
+        self: &Arc<Self>,
+        destination: Destination,
+        checked: &mut Checked,
+    ) -> Result<(), NodeError> {
+        let state = self.control.state();
+        let active_chain = state.sections.backup_chains.active(destination);
+        let own_tip = active_chain
+            .filter(|(_, chain, _)| chain.writer == self.cluster.identity.node)
+            .map(|(_, _, tip)| tip);
+
+        let interval = self.configuration.current().backup_interval;
+        let (period, has_chains) = match destination {
+            Destination::Directory => (interval, true),
+            Destination::S3 => (interval * S3_INTERVALS_PER_FULL_CHECK, own_tip.is_some()),
+        };
+        let now_ms = self.cluster.latest_time_ms();
+        let period_of = |at_ms: u64| at_ms.checked_div(time::millis(period));
+        let is_full_check = has_chains && period_of(now_ms) != period_of(checked.last_round_ms);
+
+        if own_tip.is_some_and(|tip| {
+            checked
+                .base_name
+                .as_ref()
+                .is_some_and(|name| *name != tip.base_name)
+        }) {
+            checked.files_until_ms = 0;
+        }
+        let has_new_files = own_tip.is_some_and(|tip| tip.newest_ms > checked.files_until_ms);
+        if is_full_check || has_new_files {
+            let since_ms = if is_full_check {
+                0
+            } else {
+                checked.files_until_ms
+            };
+            let bases = self.own_bases(destination).await?;
+            if let Some(tip) = own_tip {
+                self.check_active_chain(&bases, destination, tip, since_ms)
+                    .await?;
+                checked.files_until_ms = tip.newest_ms;
+                checked.base_name = Some(tip.base_name.clone());
+            }
+
+            let is_older = |base: &&Base| {
+                is_full_check && own_tip.is_none_or(|tip| tip.base_name != base.file.name)
+            };
+            for base in Vec::from_iter(bases.iter().filter(is_older)) {
+                self.check_chain(base, None, 0).await?;
+            }
+        }
+        checked.last_round_ms = now_ms;
+        Ok(())
+    }
+
+    async fn check_active_chain(
+        self: &Arc<Self>,
+        bases: &[Base],
+        destination: Destination,
+        tip: &Tip,
+        since_ms: u64,
+    ) -> Result<(), NodeError> {
+        let has_chain = match bases.iter().find(|base| base.file.name == tip.base_name) {
+            Some(base) => {
+                self.check_chain(base, Some(tip.newest_ms), since_ms)
+                    .await?
+            }
+            None => false,
+        };
+
+        // After a change of the settings, the chain is not where this node has looked.
+        if self.chain_settings_digest(destination) != Some(tip.settings_digest) {
+            return Ok(());
+        }
+
+        // The chain may have been replaced and pruned since `tip` was read.
+        let state = self.control.state();
+        let mut tips = state
+            .sections
+            .backup_chains
+            .by_id
+            .values()
+            .filter_map(|chain| chain.tip.as_ref());
+        if !has_chain && tips.any(|active_tip| active_tip.base_name == tip.base_name) {
+            let description = format!(
+                "{} or the folder of its increments is missing or unreadable",
+                tip.base_name
+            );
+            self.report_damage(&tip.base_name, description).await;
+        }
+        Ok(())
+    }
+
+    /// Checks that a chain reaches `newest_ms`, or else its newest file, and verifies its files that
+    /// are newer than `since_ms`. Returns false if the base has no chain.
+    async fn check_chain(
+        self: &Arc<Self>,
+        base: &Base,
+        newest_ms: Option<u64>,
+        since_ms: u64,
+    ) -> Result<bool, NodeError> {
+        let Some(chain) = self.list_chain(base).await? else {
+            return Ok(false);
+        };
+        let newest_ms = newest_ms
+            .or(chain.moment_until(u64::MAX))
+            .unwrap_or(chain.base_ms);
+        let files = match base.files_for(&chain, newest_ms) {
+            Ok(files) => files,
+            Err(gap) => {
+                self.report_damage(&base.file.name, base.describe_gap(gap))
+                    .await;
+                return Ok(true);
+            }
+        };
+
+        for file in files.iter().filter(|file| file.at_ms > since_ms) {
+            if !self.matches_checksum(base, file).await? {
+                self.report_damage(&base.file.name, base.describe_damage(file))
+                    .await;
+                break;
+            }
+        }
+        Ok(true)
+    }
+
+    async fn matches_checksum(
+        self: &Arc<Self>,
+        base: &Base,
+        file: &ChainFile,
+    ) -> Result<bool, NodeError> {
+        let mut chunks = self.read_chain_file(&base.location, file);
+        let mut digest = FileDigest::default();
+        while let Some(chunk) = chunks.recv().await {
+            let chunk = chunk.map_err(|error| {
+                NodeError::Unprocessable(format!("{} cannot be read: {error}", file.path))
+            })?;
+            let mib_before = digest.bytes >> 20;
+            digest.update(&chunk);
+            self.chains
+                .counters
+                .checked_bytes
+                .fetch_add(chunk.len() as u64, Ordering::Relaxed);
+
+            if digest.bytes >> 20 > mib_before {
+                tokio::time::sleep(PAUSE_PER_MIB).await;
+            }
+        }
+        Ok(digest.checksum() == file.checksum)
+    }
+}
+
+impl Worker<CheckProgress> for Backups {
+    const NAME: &str = "backup checks";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, CheckProgress(progress): &mut CheckProgress) -> Wake {
+        let Some(interval) = self.configuration.current().backup_increment_interval else {
+            return Wake::SettingsChange;
+        };
+        let round_interval = interval * INCREMENTS_PER_ROUND;
+
+        for destination in [Destination::Directory, Destination::S3] {
+            // After a start, the files that the previous process has verified are not read again.
+            let now_ms = self.cluster.latest_time_ms();
+            let checked = progress.entry(destination).or_insert_with(|| Checked {
+                files_until_ms: now_ms.saturating_sub(time::millis(round_interval)),
+                base_name: None,
+                last_round_ms: now_ms,
+            });
+
+            if self.chain_settings_digest(destination).is_some()
+                && let Err(error) = Box::pin(self.check_destination(destination, checked)).await
+            {
+                tracing::warn!(%error, ?destination, "a backup could not be verified");
+                worker::record_error(&error);
+            }
+        }
+        Wake::SettingsChangeOrTick(round_interval)
+    }
+}

@@ -1,0 +1,328 @@
+//! Adds increments to the chains, and ends the chains that cannot go on.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc;
+
+use super::content::{Content, Definitions, Lines, Saved};
+use crate::format::{INCREMENT_FORMAT, IncrementHeader, Record, Writer};
+use crate::pace::Throttle;
+use crate::progress::{JobStep, Jobs};
+use crate::{BUFFERED_CHUNKS_MAX, Backups, BucketOutput, backup_io_error, encryption, plan};
+use ringfort_base::backoff::doubled_ms;
+use ringfort_base::{release, time};
+use ringfort_config::age_key::AgeKey;
+use ringfort_kv::snapshot::increment::Increment;
+use ringfort_proto::control::chains::{Chain, ChainCommand, ChainStep, Destination, Tip};
+use ringfort_proto::kv::backup::chain_files::Link;
+use ringfort_runtime::disk::BodyChunks;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker::{self, Stop, Wake, Worker};
+
+/// How often a node reconsiders a chain that it does not extend.
+const WATCH_INTERVAL: Duration = Duration::from_secs(5);
+/// The delay after the first failure. It doubles up to the interval of increments.
+const RETRY_DELAY_MS: u64 = 2000;
+
+#[derive(Default)]
+pub(crate) struct Counters {
+    pub increments: AtomicU64,
+    pub increment_bytes: AtomicU64,
+    pub failures: AtomicU64,
+    pub checked_bytes: AtomicU64,
+}
+
+impl Counters {
+    fn count_increment(&self, bytes: u64) {
+        self.increments.fetch_add(1, Ordering::Relaxed);
+        self.increment_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+/// What a worker carries from one increment to the next.
+#[derive(Default)]
+struct History {
+    failure_count: u32,
+    retry_at: Option<Instant>,
+    /// The id and revision of the chain after this node's last increment, and what that chain holds.
+    saved: Option<((u64, u64), Saved)>,
+}
+
+/// The state of the worker for the chain in a directory.
+#[derive(Default)]
+pub struct DirectoryIncrements(History);
+
+/// The state of the worker for the chain in S3.
+#[derive(Default)]
+pub struct S3Increments(History);
+
+/// Whether an error means that a chain's directory cannot take further increments.
+fn is_fatal_for_chain(error: &NodeError) -> bool {
+    let fatal_kinds = [io::ErrorKind::NotFound, io::ErrorKind::StorageFull];
+    matches!(error, NodeError::Io { source, .. } if fatal_kinds.contains(&source.kind()))
+}
+
+impl Backups {
+    async fn tend_chains(&self, destination: Destination, history: &mut History) -> Wake {
+        let state = self.control.state();
+        let mut wake = Wake::ControlChange;
+
+        for (id, chain) in state.sections.backup_chains.of(destination) {
+            let conditions = self.conditions(id, chain);
+            wake = Wake::ControlChangeOrTick(WATCH_INTERVAL);
+
+            match chain.next_step(&conditions) {
+                ChainStep::ExtendAt(due_ms) if !state.is_full_restore_unfinished() => {
+                    let retry_delay = history
+                        .retry_at
+                        .map_or_default(|at| at.saturating_duration_since(time::mono()));
+                    let delay = Duration::from_millis(due_ms.saturating_sub(conditions.now_ms))
+                        .max(retry_delay);
+                    if delay.is_zero() {
+                        Box::pin(self.attempt_increment(id, chain, conditions.interval, history))
+                            .await;
+                        return Wake::Now;
+                    }
+                    if delay < WATCH_INTERVAL {
+                        return Wake::After(delay);
+                    }
+                }
+                ChainStep::End => self.end_chain(id, Some(chain.revision)).await,
+                ChainStep::ExtendAt(_) | ChainStep::Wait
+                    if chain.tip.is_some()
+                        && conditions.now_ms
+                            < chain.current_at_ms + time::millis(conditions.interval) =>
+                {
+                    // Another node has extended the chain, so this node's failure is outdated.
+                    self.clear_chain_failure(destination);
+                }
+                ChainStep::ExtendAt(_) | ChainStep::Wait => {}
+            }
+        }
+        wake
+    }
+
+    pub(super) async fn end_chain(&self, id: u64, revision: Option<u64>) {
+        match self.propose(ChainCommand::End { id, revision }).await {
+            Ok(()) => self.coverage.backup_needed.notify_one(),
+            Err(error) => worker::record_error(&error),
+        }
+    }
+
+    async fn attempt_increment(
+        &self,
+        id: u64,
+        chain: &Chain,
+        interval: Duration,
+        history: &mut History,
+    ) {
+        let mut saved = match history.saved.take() {
+            Some((position, saved)) if position == (id, chain.revision) => saved,
+            Some(_) | None => Saved::default(),
+        };
+
+        match self.add_increment(id, chain, &mut saved).await {
+            Ok(()) => {
+                *history = History {
+                    saved: Some(((id, chain.revision + 1), saved)),
+                    ..History::default()
+                };
+                self.clear_chain_failure(chain.destination);
+            }
+            Err(error) => {
+                let delay_ms = doubled_ms(
+                    RETRY_DELAY_MS,
+                    history.failure_count,
+                    time::millis(interval).max(RETRY_DELAY_MS),
+                );
+                history.retry_at = Some(time::mono() + Duration::from_millis(delay_ms));
+                history.failure_count += 1;
+                self.chains
+                    .counters
+                    .failures
+                    .fetch_add(1, Ordering::Relaxed);
+                self.record_chain_failure(chain.destination, &error);
+
+                if is_fatal_for_chain(&error) {
+                    self.end_chain(id, Some(chain.revision)).await;
+                }
+            }
+        }
+    }
+
+    /// Saves the changes since the chain's cursor, and advances the chain.
+    async fn add_increment(
+        &self,
+        id: u64,
+        chain: &Chain,
+        saved: &mut Saved,
+    ) -> Result<(), NodeError> {
+        let tip = chain.tip.as_ref().ok_or(NodeError::Busy)?;
+        let served_requests = self.control.state().sections.backup_chains.request_count;
+        let snapshot = self.take_chain_snapshot().await?;
+        let link = Link {
+            at_ms: self.cluster.latest_time_ms(),
+            previous_ms: tip.newest_ms,
+        };
+
+        // Once the chain has advanced or ended, nodes may purge tombstones that are ahead of this
+        // cursor. The snapshot's view includes every such change that a node had seen by then.
+        let state = &snapshot.view.state;
+        self.configuration.change_machine_config(|_| {});
+        let keys = self.configuration.current().backup_keys.clone();
+        if state.sections.backup_chains.by_id.get(&id) != Some(chain)
+            || self.chain_settings_digest(chain.destination) != Some(tip.settings_digest)
+            || link.at_ms <= chain.current_at_ms
+        {
+            return Err(NodeError::Busy);
+        }
+
+        let local_node = self.cluster.identity.node;
+        let buckets = plan::select_buckets(
+            &snapshot.view,
+            &self.store,
+            local_node,
+            &self.excluded_buckets(),
+        );
+        let definitions = Definitions::of(state, &buckets)?;
+        let mut next_tip = Tip {
+            buckets: buckets.iter().map(|planned| planned.bucket.id).collect(),
+            definitions_digest: definitions.digest,
+            ..tip.clone()
+        };
+        let mut changes = Increment::new(&self.kv, &snapshot, chain.cursor.clone());
+
+        let (chunk_tx, mut chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+        let write = async {
+            let chunk_tx = chunk_tx;
+            let throttle = Throttle::new(Arc::clone(&self.permits), Arc::clone(&self.store));
+            let job = Jobs::default().start(String::new(), JobStep::Saving, 0);
+            let output = BucketOutput {
+                chunk_tx: &chunk_tx,
+                throttle: &throttle,
+                job: &job,
+                row_weight: 0,
+                has_values: &OnceLock::new(),
+            };
+            let content = Content {
+                backups: self,
+                snapshot: &snapshot,
+                at_ms: link.at_ms,
+                output,
+                saved,
+                writer: Some(self.increment_writer(link)?),
+                lines: Lines::default(),
+            };
+
+            let result = Box::pin(content.write(tip, &buckets, definitions, &mut changes)).await;
+            // A closed stream means that storing has failed, and its error is the one to report.
+            if result.is_err()
+                && chunk_tx
+                    .send(Err(io::ErrorKind::Interrupted.into()))
+                    .await
+                    .is_err()
+            {
+                return Ok(());
+            }
+            result
+        };
+        let store = async {
+            let Some(Ok(_start)) = chunks.recv().await else {
+                return Ok(None);
+            };
+            self.store_increment(chain.destination, &tip.base_name, link, &keys, chunks)
+                .await
+                .map(Some)
+        };
+        let (write_result, store_result) = tokio::join!(write, Box::pin(store));
+        write_result?;
+
+        if let Some(bytes) = store_result? {
+            next_tip.newest_ms = link.at_ms;
+            next_tip.increment_bytes += bytes;
+            next_tip.increment_count += 1;
+            self.chains.counters.count_increment(bytes);
+        }
+        let chain = Box::new(Chain {
+            destination: chain.destination,
+            writer: local_node,
+            revision: chain.revision + 1,
+            cursor: changes.into_cursor(),
+            current_at_ms: link.at_ms,
+            served_requests,
+            tip: Some(next_tip),
+        });
+        self.propose(ChainCommand::Advance { id, chain }).await
+    }
+
+    /// Starts an increment with its first line.
+    fn increment_writer(&self, link: Link) -> Result<Writer, NodeError> {
+        let header = IncrementHeader {
+            format: INCREMENT_FORMAT,
+            release: release::own().to_owned(),
+            cluster: self.cluster.identity.cluster.to_string(),
+            at: time::rfc3339(link.at_ms),
+            previous: time::rfc3339(link.previous_ms),
+        };
+        let mut writer = Writer::default();
+        writer
+            .write_record(&Record::Increment(header))
+            .map_err(backup_io_error)?;
+        Ok(writer)
+    }
+
+    /// Stores an increment durably, encrypted to `keys` if there are any, and returns its size.
+    async fn store_increment(
+        &self,
+        destination: Destination,
+        base_name: &str,
+        link: Link,
+        keys: &[AgeKey],
+        chunks: BodyChunks,
+    ) -> Result<u64, NodeError> {
+        let is_encrypted = !keys.is_empty();
+        let chunks = if is_encrypted {
+            encryption::encrypt_stream(keys, chunks).map_err(backup_io_error)?
+        } else {
+            chunks
+        };
+
+        let settings = self.configuration.current();
+        match destination {
+            Destination::Directory => {
+                let schedule = settings.local_backups.as_ref().ok_or(NodeError::Busy)?;
+                self.write_increment_file(schedule, base_name, link, is_encrypted, chunks)
+                    .await
+            }
+            Destination::S3 => {
+                let schedule = settings.s3_backups.as_ref().ok_or(NodeError::Busy)?;
+                let store = self.s3_store(schedule.dir.clone());
+                store
+                    .upload_increment(base_name, link, is_encrypted, chunks)
+                    .await
+            }
+        }
+    }
+}
+
+impl Worker<DirectoryIncrements> for Backups {
+    const NAME: &str = "increments";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, progress: &mut DirectoryIncrements) -> Wake {
+        self.tend_chains(Destination::Directory, &mut progress.0)
+            .await
+    }
+}
+
+impl Worker<S3Increments> for Backups {
+    const NAME: &str = "increments to S3";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, progress: &mut S3Increments) -> Wake {
+        self.tend_chains(Destination::S3, &mut progress.0).await
+    }
+}

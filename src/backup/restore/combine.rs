@@ -1,0 +1,322 @@
+//! Combines the base of a chain with its increments into one full backup, which is then restored
+//! like any other. All functions block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Write};
+
+use super::overlay::Overlay;
+use crate::format::{
+    self, BackupHeader, BucketHeader, Line, NEWEST_FORMAT, Record, Section, Writer,
+};
+use ringfort_base::time;
+use ringfort_features::sinks::saved::SavedChange;
+
+fn malformed_error() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "it is not the base of a chain")
+}
+
+/// Writes a backup into a file.
+struct Output {
+    writer: Writer,
+    file: File,
+}
+
+impl Output {
+    fn lines(&mut self, lines: &[u8]) -> io::Result<()> {
+        self.writer.write_lines(lines)?;
+        self.file.write_all(&self.writer.take_compressed())
+    }
+
+    fn record(&mut self, record: &Record) -> io::Result<()> {
+        let mut line = Vec::new();
+        format::append_line(&mut line, record)?;
+        self.lines(&line)
+    }
+}
+
+/// The bucket that is being written.
+struct OpenBucket {
+    id: u32,
+    name: String,
+    section: Section,
+    /// Whether the lines of the base's current file are left out.
+    skips_file: bool,
+}
+
+/// The part of the backup that the output has reached.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Parts,
+    Buckets,
+    Undelivered,
+}
+
+/// Takes the lines of a base, and writes them with the changes of an [`Overlay`].
+pub(super) struct Combiner {
+    overlay: Overlay,
+    output: Output,
+    at_ms: u64,
+    /// The buckets to write. `None` writes all, and the undelivered changes of sinks.
+    selection: Option<BTreeSet<String>>,
+    phase: Phase,
+    /// `None` while the base's current bucket is left out.
+    bucket: Option<OpenBucket>,
+    /// The ids of the base's buckets, by name.
+    base_ids: BTreeMap<String, u32>,
+    /// The names of all buckets at the moment, selected or not.
+    names: BTreeSet<String>,
+}
+
+impl Combiner {
+    pub fn new(
+        mut overlay: Overlay,
+        file: File,
+        at_ms: u64,
+        selection: Option<BTreeSet<String>>,
+    ) -> Self {
+        overlay.begin_base();
+        Self {
+            overlay,
+            output: Output {
+                writer: Writer::default(),
+                file,
+            },
+            at_ms,
+            selection,
+            phase: Phase::Parts,
+            bucket: None,
+            base_ids: BTreeMap::new(),
+            names: BTreeSet::new(),
+        }
+    }
+
+    pub fn add_base_line(&mut self, line: Line<'_>) -> io::Result<()> {
+        let record = match line {
+            Line::Record(record) => *record,
+            Line::Value(text) => return self.add_value(text),
+        };
+        if let Some(part) = record.part() {
+            return self.overlay.add_base_part(&part, &record);
+        }
+
+        match record {
+            Record::Backup(header) => self.output.record(&Record::Backup(BackupHeader {
+                format: if self.overlay.has_archives {
+                    NEWEST_FORMAT.max(header.format)
+                } else {
+                    header.format
+                },
+                started_at: time::rfc3339(self.at_ms),
+                ..header
+            })),
+            Record::Bucket(header) => self.begin_base_bucket(header),
+            Record::Versions { highest_ms } => {
+                if let Some(bucket) = &self.bucket {
+                    self.overlay.raise_highest(bucket.id, highest_ms);
+                }
+                Ok(())
+            }
+            Record::Refused { .. } => self.advance_to(Some(Section::Refused)),
+            Record::Archives {} => self.advance_to(Some(Section::Archives)),
+            Record::File(_) | Record::Bytes(_) | Record::Abandoned {} => {
+                self.add_file_line(&record)
+            }
+            Record::Undelivered(change) => self.add_undelivered(change),
+            Record::Access(_)
+            | Record::Fleet(_)
+            | Record::App(_)
+            | Record::Version(_)
+            | Record::Increment(_)
+            | Record::Definitions(_)
+            | Record::Rows { .. }
+            | Record::HighestVersions(_)
+            | Record::Delivered(_)
+            | Record::End(_) => Err(malformed_error()),
+        }
+    }
+
+    /// Returns the complete backup, and the names of all buckets that existed at its moment.
+    pub fn finish(mut self) -> io::Result<(File, BTreeSet<String>)> {
+        self.enter_phase(Phase::Undelivered)?;
+        if self.selection.is_none() {
+            let Self {
+                overlay, output, ..
+            } = &mut self;
+            overlay.visit_undelivered(|change| write_if_undelivered(overlay, output, change))?;
+        }
+
+        let Output { writer, mut file } = self.output;
+        file.write_all(&writer.finish()?)?;
+        Ok((file, self.names))
+    }
+
+    /// Writes everything that comes before `phase`.
+    fn enter_phase(&mut self, phase: Phase) -> io::Result<()> {
+        if self.phase == Phase::Parts {
+            self.overlay
+                .write_parts(&mut |lines| self.output.lines(lines))?;
+            self.phase = Phase::Buckets;
+        }
+        self.advance_to(None)?;
+
+        if self.phase < phase {
+            let headers = self
+                .overlay
+                .definitions
+                .iter()
+                .flat_map(|it| it.buckets.clone());
+            for header in Vec::from_iter(headers) {
+                if !self.names.contains(&header.name) {
+                    self.begin_bucket(header)?;
+                    self.advance_to(None)?;
+                }
+            }
+            self.phase = phase;
+        }
+        Ok(())
+    }
+
+    fn begin_base_bucket(&mut self, base_header: BucketHeader) -> io::Result<()> {
+        self.enter_phase(Phase::Buckets)?;
+        self.base_ids.insert(
+            base_header.name.clone(),
+            base_header.id.ok_or_else(malformed_error)?,
+        );
+
+        // A bucket that was removed or replaced since the base has no header with its id.
+        let header = match &self.overlay.definitions {
+            Some(definitions) => definitions
+                .buckets
+                .iter()
+                .find(|it| it.id == base_header.id)
+                .cloned(),
+            None => Some(base_header),
+        };
+        header.map_or(Ok(()), |header| self.begin_bucket(header))
+    }
+
+    fn begin_bucket(&mut self, header: BucketHeader) -> io::Result<()> {
+        self.names.insert(header.name.clone());
+        if self
+            .selection
+            .as_ref()
+            .is_some_and(|names| !names.contains(&header.name))
+        {
+            return Ok(());
+        }
+
+        self.bucket = Some(OpenBucket {
+            id: header.id.ok_or_else(malformed_error)?,
+            name: header.name.clone(),
+            section: Section::Values,
+            skips_file: false,
+        });
+        self.output.record(&Record::Bucket(header))
+    }
+
+    /// Completes the open bucket's sections before `target` with the rows of the increments. `None`
+    /// completes the bucket.
+    fn advance_to(&mut self, target: Option<Section>) -> io::Result<()> {
+        let Some(mut bucket) = self.bucket.take() else {
+            return Ok(());
+        };
+        let Self {
+            overlay, output, ..
+        } = self;
+
+        for section in Section::ALL
+            .into_iter()
+            .filter(|section| *section >= bucket.section)
+        {
+            let mut heading = match section {
+                _ if section == bucket.section => None,
+                Section::Values => None,
+                Section::Refused => Some(Record::Refused {
+                    register: bucket.name.clone(),
+                }),
+                Section::Archives => Some(Record::Archives {}),
+            };
+            if Some(section) == target {
+                heading
+                    .iter()
+                    .try_for_each(|heading| output.record(heading))?;
+                bucket.section = section;
+                self.bucket = Some(bucket);
+                return Ok(());
+            }
+
+            // A section that the base lacks gets its heading only if it has rows.
+            overlay.write_rows(bucket.id, section, &mut |lines| {
+                heading
+                    .take()
+                    .iter()
+                    .try_for_each(|heading| output.record(heading))?;
+                output.lines(lines)
+            })?;
+            if let (Section::Values, Some(&highest_ms)) =
+                (section, overlay.highest_ms.get(&bucket.id))
+            {
+                output.record(&Record::Versions { highest_ms })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_value(&mut self, text: &[u8]) -> io::Result<()> {
+        let Some(bucket) = &self.bucket else {
+            return Ok(());
+        };
+        let (key, _) = format::key_of_line(text).ok_or_else(malformed_error)?;
+        if self.overlay.has_row(bucket.id, bucket.section, &key)? {
+            return Ok(());
+        }
+        self.output.lines(&[text, b"\n"].concat())
+    }
+
+    fn add_file_line(&mut self, record: &Record) -> io::Result<()> {
+        let Some(bucket) = &mut self.bucket else {
+            return Ok(());
+        };
+        if let Record::File(header) = record {
+            let key = header.key_bytes().ok_or_else(malformed_error)?;
+            bucket.skips_file = self.overlay.has_row(bucket.id, bucket.section, &key)?;
+        }
+        if bucket.skips_file {
+            Ok(())
+        } else {
+            self.output.record(record)
+        }
+    }
+
+    fn add_undelivered(&mut self, change: SavedChange) -> io::Result<()> {
+        self.enter_phase(Phase::Undelivered)?;
+
+        // An increment that holds a strong key also holds the key's newer outbox.
+        let is_superseded = match (change.outbox_key(), self.base_ids.get(&change.bucket)) {
+            (Some(key), Some(bucket)) => self.overlay.has_row(*bucket, Section::Values, &key)?,
+            _ => self.overlay.has_undelivered(&change)?,
+        };
+        if is_superseded || self.selection.is_some() {
+            return Ok(());
+        }
+        write_if_undelivered(&self.overlay, &mut self.output, change)
+    }
+}
+
+/// Writes a change, unless it was delivered later or its sink was removed.
+fn write_if_undelivered(
+    overlay: &Overlay,
+    output: &mut Output,
+    change: SavedChange,
+) -> io::Result<()> {
+    let has_feed = overlay.definitions.as_ref().is_none_or(|definitions| {
+        change
+            .feed
+            .is_some_and(|feed| definitions.feeds.contains(&feed))
+    });
+    if has_feed && !overlay.delivered.contains(&change) {
+        output.record(&Record::Undelivered(change))?;
+    }
+    Ok(())
+}

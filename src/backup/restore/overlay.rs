@@ -1,0 +1,343 @@
+//! Collects the increments of a chain, so that only the newest state of each key remains. The keys
+//! are kept in a temporary index on the data disk, because they may not fit into memory. All
+//! functions block.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::{ControlFlow, Range};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use crate::format::{self, Line, Part, Record, SavedDefinitions, Section};
+use ringfort_features::sinks::saved::{DeliveredChanges, SavedChange};
+use ringfort_runtime::random::random_u64;
+use ringfort_store::data_dir;
+use ringfort_store::index::Index;
+use ringfort_store::index::fjall::FjallIndex;
+
+/// The start of the names of the temporary indexes in the data directory.
+const DIR_PREFIX: &str = "restore-overlay-";
+const CACHE_BYTES: u64 = 32 << 20;
+const COPY_BYTES: u64 = 256 * 1024;
+
+/// The first byte of the index's keys for undelivered changes. The keys of rows begin with their
+/// [`Section`].
+const UNDELIVERED_TAG: u8 = u8::MAX - 1;
+/// An entry of the index is a line, which begins with `{`, or it is empty for a deleted key, or it
+/// begins with this byte and holds a range of the spool file.
+const SPOOLED_TAG: u8 = 0;
+
+/// Deletes the temporary indexes that a crash has left.
+pub(crate) fn remove_leftovers(data_dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(data_dir)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(DIR_PREFIX) {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a directory when dropped.
+struct TempDir(PathBuf);
+
+impl Drop for TempDir {
+    fn drop(&mut self) {
+        let _removed_at_the_next_start = fs::remove_dir_all(&self.0);
+    }
+}
+
+pub(super) struct Overlay {
+    /// Declared before `_dir`, so that it is closed first.
+    index: FjallIndex,
+    _dir: TempDir,
+    /// Holds the lines of files and parts, which may be too large for the index.
+    spool: File,
+    spool_bytes: u64,
+    parts: BTreeMap<Part, Range<u64>>,
+    /// The newest definitions. `None` if they have not changed since the base.
+    pub definitions: Option<SavedDefinitions>,
+    pub highest_ms: BTreeMap<u32, u64>,
+    pub has_archives: bool,
+    pub delivered: DeliveredChanges,
+    /// The changes in the outboxes of strong keys, by the index key of the row.
+    outboxes: BTreeMap<Vec<u8>, Vec<SavedChange>>,
+    position: ReadPosition,
+}
+
+/// What the next line of an increment belongs to.
+#[derive(Default)]
+struct ReadPosition {
+    section: Option<(u32, Section)>,
+    /// The index key of the last value or file.
+    row: Vec<u8>,
+    /// Where the lines of the last file begin in the spool file.
+    file_start: u64,
+    part: Option<Part>,
+}
+
+fn row_key(bucket: u32, section: Section, key: &[u8]) -> Vec<u8> {
+    [&[section as u8][..], &bucket.to_be_bytes(), key].concat()
+}
+
+fn undelivered_key(change: &SavedChange) -> Option<Vec<u8>> {
+    Some(
+        [
+            &[UNDELIVERED_TAG][..],
+            &change.feed?.to_be_bytes(),
+            change.id.as_ref()?.as_bytes(),
+        ]
+        .concat(),
+    )
+}
+
+fn malformed_error() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "a line is out of place")
+}
+
+impl Overlay {
+    pub fn create(data_dir: &Path) -> io::Result<Self> {
+        let dir = TempDir(data_dir.join(format!("{DIR_PREFIX}{:016x}", random_u64())));
+        data_dir::create_private_dir(&dir.0)?;
+        Ok(Self {
+            index: FjallIndex::create_with_cache(&dir.0.join("db"), CACHE_BYTES)
+                .map_err(io::Error::other)?,
+            _dir: dir,
+            spool: data_dir::anonymous_file(data_dir)?,
+            spool_bytes: 0,
+            parts: BTreeMap::new(),
+            definitions: None,
+            highest_ms: BTreeMap::new(),
+            has_archives: false,
+            delivered: DeliveredChanges::default(),
+            outboxes: BTreeMap::new(),
+            position: ReadPosition::default(),
+        })
+    }
+
+    /// Applies a line of an increment. The increments must be applied from the oldest to the newest.
+    pub fn apply(&mut self, line: Line<'_>) -> io::Result<()> {
+        let record = match line {
+            Line::Record(record) => *record,
+            Line::Value(text) => {
+                let (key, is_deletion) = format::key_of_line(text).ok_or_else(malformed_error)?;
+                self.begin_row(&key)?;
+                return self.put_row(if is_deletion { &[] } else { text });
+            }
+        };
+
+        let current_bucket = self
+            .position
+            .section
+            .map(|(bucket, _)| bucket)
+            .ok_or_else(malformed_error);
+        match &record {
+            Record::Increment(_) => self.position = ReadPosition::default(),
+            Record::Definitions(definitions) => self.definitions = Some(definitions.clone()),
+            Record::Access(_) | Record::Fleet(_) | Record::App(_) | Record::Version(_) => {
+                self.put_part(&record)?
+            }
+            Record::Rows { bucket, section } => self.enter(*bucket, *section),
+            Record::Bucket(header) => {
+                self.enter(header.id.ok_or_else(malformed_error)?, Section::Values)
+            }
+            Record::Refused { .. } => self.enter(current_bucket?, Section::Refused),
+            Record::Archives {} => self.enter(current_bucket?, Section::Archives),
+            Record::Versions { highest_ms } => self.raise_highest(current_bucket?, *highest_ms),
+            Record::HighestVersions(by_bucket) => {
+                by_bucket
+                    .iter()
+                    .for_each(|(bucket, highest_ms)| self.raise_highest(*bucket, *highest_ms));
+            }
+            Record::File(header) => {
+                self.begin_row(&header.key_bytes().ok_or_else(malformed_error)?)?;
+                self.position.file_start = self.spool_bytes;
+                self.extend_file(&record)?;
+            }
+            Record::Bytes(_) => self.extend_file(&record)?,
+            Record::Abandoned {} => self.put_row(&[])?,
+            Record::Undelivered(change) => match undelivered_key(change) {
+                Some(key) => self.put(&key, &serde_json::to_vec(change)?)?,
+                None => self
+                    .outboxes
+                    .entry(self.position.row.clone())
+                    .or_default()
+                    .push(change.clone()),
+            },
+            Record::Delivered(progress) => {
+                self.delivered.add(progress).ok_or_else(malformed_error)?
+            }
+            Record::Backup(_) | Record::End(_) => return Err(malformed_error()),
+        }
+        Ok(())
+    }
+
+    fn enter(&mut self, bucket: u32, section: Section) {
+        self.has_archives |= section == Section::Archives;
+        self.position.section = Some((bucket, section));
+    }
+
+    pub fn raise_highest(&mut self, bucket: u32, highest_ms: u64) {
+        let known_ms = self.highest_ms.entry(bucket).or_default();
+        *known_ms = highest_ms.max(*known_ms);
+    }
+
+    /// Starts a new state of a key. Its outbox, if it has one, follows the key's line.
+    fn begin_row(&mut self, key: &[u8]) -> io::Result<()> {
+        let (bucket, section) = self.position.section.ok_or_else(malformed_error)?;
+        self.position.row = row_key(bucket, section, key);
+        self.outboxes.remove(&self.position.row);
+        Ok(())
+    }
+
+    fn put_row(&self, entry: &[u8]) -> io::Result<()> {
+        self.put(&self.position.row, entry)
+    }
+
+    fn put(&self, key: &[u8], entry: &[u8]) -> io::Result<()> {
+        self.index
+            .apply_one(key, Some(entry))
+            .map_err(io::Error::other)
+    }
+
+    fn extend_file(&mut self, record: &Record) -> io::Result<()> {
+        self.append_to_spool(record)?;
+        let range = [self.position.file_start, self.spool_bytes].map(u64::to_be_bytes);
+        self.put_row(&[&[SPOOLED_TAG], range.as_flattened()].concat())
+    }
+
+    fn append_to_spool(&mut self, record: &Record) -> io::Result<()> {
+        let mut line = Vec::new();
+        format::append_line(&mut line, record)?;
+        self.spool_bytes += line.len() as u64;
+        self.spool.write_all(&line)
+    }
+
+    /// Replaces a part with this line, or continues the part of the previous line.
+    fn put_part(&mut self, record: &Record) -> io::Result<()> {
+        let part = record.part().ok_or_else(malformed_error)?;
+        let start = match self.parts.get(&part) {
+            Some(range) if self.position.part.as_ref() == Some(&part) => range.start,
+            Some(_) | None => self.spool_bytes,
+        };
+        self.append_to_spool(record)?;
+        self.parts.insert(part.clone(), start..self.spool_bytes);
+        self.position.part = Some(part);
+        Ok(())
+    }
+
+    /// Call this before the first line of the base.
+    pub fn begin_base(&mut self) {
+        self.position = ReadPosition::default();
+    }
+
+    /// Adds a line of the base's `part`, unless an increment has replaced that part.
+    pub fn add_base_part(&mut self, part: &Part, record: &Record) -> io::Result<()> {
+        if self.parts.contains_key(part) && self.position.part.as_ref() != Some(part) {
+            return Ok(());
+        }
+        self.put_part(record)
+    }
+
+    /// Writes the lines of all parts that the newest definitions still have.
+    pub fn write_parts(&self, output: &mut impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+        let all_parts = Vec::from_iter(self.parts.keys().cloned());
+        for part in self
+            .definitions
+            .as_ref()
+            .map_or(&all_parts, |definitions| &definitions.parts)
+        {
+            self.copy_spooled(
+                self.parts.get(part).ok_or_else(malformed_error)?.clone(),
+                output,
+            )?;
+        }
+        Ok(())
+    }
+
+    fn copy_spooled(
+        &self,
+        mut range: Range<u64>,
+        output: &mut impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        while !range.is_empty() {
+            let len = COPY_BYTES.min(range.end - range.start);
+            let mut buffer = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+            self.spool.read_exact_at(&mut buffer, range.start)?;
+            output(&buffer)?;
+            range.start += len;
+        }
+        Ok(())
+    }
+
+    /// Whether an increment has replaced or deleted this key.
+    pub fn has_row(&self, bucket: u32, section: Section, key: &[u8]) -> io::Result<bool> {
+        self.has_key(&row_key(bucket, section, key))
+    }
+
+    /// Whether an increment holds this change too.
+    pub fn has_undelivered(&self, change: &SavedChange) -> io::Result<bool> {
+        undelivered_key(change).map_or(Ok(false), |key| self.has_key(&key))
+    }
+
+    fn has_key(&self, key: &[u8]) -> io::Result<bool> {
+        Ok(self
+            .index
+            .get_shared(key)
+            .map_err(io::Error::other)?
+            .is_some())
+    }
+
+    /// Writes the lines of a section's keys that are not deleted.
+    pub fn write_rows(
+        &self,
+        bucket: u32,
+        section: Section,
+        output: &mut impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.visit(&row_key(bucket, section, &[]), |entry| match entry {
+            [] => Ok(()),
+            [SPOOLED_TAG, range @ ..] => match range.as_chunks().0 {
+                [start, end] => {
+                    self.copy_spooled(u64::from_be_bytes(*start)..u64::from_be_bytes(*end), output)
+                }
+                _ => Err(malformed_error()),
+            },
+            line => output(line).and_then(|()| output(b"\n")),
+        })
+    }
+
+    /// Visits the changes that some increment has saved as undelivered.
+    pub fn visit_undelivered(
+        &self,
+        mut visit: impl FnMut(SavedChange) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.outboxes
+            .values()
+            .flatten()
+            .cloned()
+            .try_for_each(&mut visit)?;
+        self.visit(&[UNDELIVERED_TAG], |entry| {
+            visit(serde_json::from_slice(entry)?)
+        })
+    }
+
+    fn visit(
+        &self,
+        prefix: &[u8],
+        mut visit: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let end = ringfort_proto::kv::rows::prefix_end(prefix).ok_or_else(malformed_error)?;
+        let mut result = Ok(());
+        let scan_result = self.index.scan(prefix, &end, &mut |_, entry| {
+            result = visit(entry);
+            if result.is_ok() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+        scan_result.map_err(io::Error::other).and(result)
+    }
+}

@@ -1,0 +1,484 @@
+//! Restores the cluster, or some of its buckets, as they were at a time. The files of a backup
+//! chain are verified and combined before anything changes.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::combine::Combiner;
+use super::listed::{fetch_and_run, with_keep_alive};
+use super::overlay::Overlay;
+use super::{RestoreOptions, RestoreReport};
+use crate::chain::catalog::{BackupPlace, ChainFile, Origin, RestorePoint};
+use crate::digest::FileDigest;
+use crate::format::{INCREMENT_FORMAT, Line, Reader, Record};
+use crate::progress::{Job, JobStep};
+use crate::{Backups, encryption, plan, refusal_error};
+use ringfort_base::time;
+use ringfort_config::age_key;
+use ringfort_proto::control::restore::quoted_list;
+use ringfort_proto::typed_time::Period;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::disk::{BodyChunks, DataDisk};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_transfer::import::ImportProgress;
+
+/// The number of files that are downloaded ahead of the one that is being read.
+const PREFETCHED_FILES: usize = 8;
+/// How far the clock of a client may be ahead.
+const FUTURE_TOLERANCE_MS: u64 = 60_000;
+
+/// A request to restore the state of a time.
+#[derive(Debug, Clone, Default)]
+pub struct RestoreToTime {
+    pub at_ms: u64,
+    pub origin: Origin,
+    /// The buckets to restore. If there are none, everything is restored into a new cluster.
+    pub buckets: Vec<String>,
+    /// The further options. Their `bucket` is ignored.
+    pub options: RestoreOptions,
+}
+
+/// What a restore to a time would do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RestorePlan {
+    /// The newest saved moment that is not after the requested time.
+    pub at: String,
+    pub place: BackupPlace,
+    /// The id of the cluster that made the backup.
+    pub cluster: String,
+    pub of_this_cluster: bool,
+    /// The name of the full backup that the increments build on.
+    pub base: String,
+    pub increments: u64,
+    /// The total size of the files.
+    pub bytes: u64,
+    pub encrypted: bool,
+    /// The buckets whose present content would be replaced.
+    pub replaces: Vec<ReplacedBucket>,
+    /// The machines that did not respond, and why S3 could not be read. They may hold a later moment.
+    pub notes: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ReplacedBucket {
+    pub name: String,
+    /// The estimated number of keys that the bucket has now.
+    pub keys: u64,
+    /// Whether an increment will save the present content first, so that the restore can be undone.
+    pub undoable: bool,
+}
+
+impl RestoreToTime {
+    /// The options of each restore that the request needs: one for each bucket.
+    fn steps(&self) -> Result<Vec<RestoreOptions>, NodeError> {
+        let step = |bucket| RestoreOptions {
+            bucket,
+            ..self.options.clone()
+        };
+        let names: BTreeSet<_> = self.buckets.iter().collect();
+        match names.len() {
+            0 => Ok(vec![step(None)]),
+            2.. if self.options.new_name.is_some() => {
+                Err(refusal_error("a new name (`--as`) fits only one bucket"))
+            }
+            _ => Ok(names.into_iter().cloned().map(Some).map(step).collect()),
+        }
+    }
+}
+
+/// Why a chain cannot be combined.
+enum CombineError {
+    /// This file does not match its checksum.
+    Damaged(ChainFile),
+    Other(NodeError),
+}
+
+impl Backups {
+    /// Parses the time of a restore: a time with its zone, how long ago, or `now`.
+    pub fn parse_restore_time(&self, text: &str) -> Result<u64, NodeError> {
+        let now_ms = self.cluster.latest_time_ms();
+        if text.trim() == "now" {
+            return Ok(now_ms);
+        }
+
+        // A wrong guess of the zone would restore a moment after the mistake that is to be undone.
+        let period =
+            Period::parse_absolute_or_relative(text, now_ms).filter(|period| period.is_zone_known);
+        let reason = match period {
+            Some(period) if period.first_ms <= now_ms + FUTURE_TOLERANCE_MS => return Ok(period.first_ms),
+            Some(_) => format!("this time is in the future; it is {} now", time::rfc3339(now_ms)),
+            None => "give a time with its zone, such as 2026-12-20T14:05+01:00 or 2026-12-20T13:05Z; how long ago, such as 10m; or `now`".to_owned(),
+        };
+        Err(NodeError::OutOfRange {
+            field: "at",
+            reason,
+        })
+    }
+
+    /// Finds the moment that a restore would use, and checks the request. Changes nothing.
+    pub async fn plan_restore(&self, request: &RestoreToTime) -> Result<RestorePlan, NodeError> {
+        let point = self.check_and_find(request).await?;
+
+        let state = self.control.state();
+        let mut replaces = Vec::new();
+        for options in request.steps()? {
+            if let (_, Some(name)) = options.redirect_to_staging(&state)
+                && let Some(bucket) = state.buckets.get(&name)
+            {
+                let keys =
+                    plan::estimate_size(&state, &self.store, self.cluster.identity.node, bucket)
+                        .keys;
+                let undoable = self.can_save_bucket(&name);
+                replaces.push(ReplacedBucket {
+                    name,
+                    keys,
+                    undoable,
+                });
+            }
+        }
+
+        Ok(RestorePlan {
+            at: time::rfc3339(point.at_ms),
+            place: point.base.place(),
+            encrypted: point.base.is_encrypted(),
+            of_this_cluster: point.base.file.cluster == self.cluster.identity.cluster.to_string(),
+            cluster: point.base.file.cluster,
+            base: point.base.file.name,
+            increments: point.files.iter().skip(1).count() as u64,
+            bytes: point.files.iter().map(|file| file.bytes).sum(),
+            replaces,
+            notes: point.notes,
+        })
+    }
+
+    async fn check_and_find(&self, request: &RestoreToTime) -> Result<RestorePoint, NodeError> {
+        for options in request.steps()? {
+            self.check_restorable(&options).await?;
+            options.check_app_is_stopped(&self.control.state())?;
+        }
+        Box::pin(self.find_restore_point(
+            request.at_ms,
+            &request.origin,
+            request.buckets.is_empty(),
+        ))
+        .await
+    }
+
+    /// Restores the newest saved moment that is not after the requested time. Several buckets are
+    /// restored one after the other. Stops if the receiver of `progress_tx` is dropped.
+    pub async fn restore_to_time(
+        self: &Arc<Self>,
+        caller: &Caller,
+        request: RestoreToTime,
+        progress_tx: mpsc::Sender<ImportProgress>,
+    ) -> Result<RestoreReport, NodeError> {
+        let steps = request.steps()?;
+        let (file, public_keys, notes) =
+            with_keep_alive(self.fetch_moment(&request), &progress_tx).await?;
+        self.control.recheck_access(caller)?;
+
+        let mut report = RestoreReport {
+            notes,
+            ..RestoreReport::default()
+        };
+        for options in steps {
+            let options = RestoreOptions {
+                key_file_text: None,
+                public_keys: public_keys.clone(),
+                ..options
+            };
+            let file = file.try_clone().map_err(refusal_error)?;
+            let job = self.start_restore_job(&options, 0);
+            let prepare = self.verify_and_lock(job, caller, options, file);
+            match Box::pin(fetch_and_run(prepare, progress_tx.clone())).await {
+                Ok(step_report) => report.add(step_report),
+                Err(error) if report.buckets.is_empty() => return Err(error),
+                Err(error) => {
+                    let restored = quoted_list(&report.buckets);
+                    return Err(NodeError::RestoreStoppedAfter {
+                        restored,
+                        source: Box::new(error),
+                    });
+                }
+            }
+        }
+        Ok(report)
+    }
+
+    /// Returns the moment as an unencrypted full backup, the public keys that its chain was
+    /// encrypted to, and notes for the report.
+    async fn fetch_moment(
+        self: &Arc<Self>,
+        request: &RestoreToTime,
+    ) -> Result<(File, Vec<String>, Vec<String>), NodeError> {
+        let point = self.check_and_find(request).await?;
+        let key_file = request.options.key_file_text.clone();
+        let public_keys = match &key_file {
+            Some(key_file) if point.base.is_encrypted() => {
+                age_key::public_keys(key_file.reveal().as_bytes())
+            }
+            Some(_) | None => Vec::new(),
+        };
+        if point.base.is_encrypted() && key_file.is_none() {
+            return Err(refusal_error(encryption::DecryptError::NoKeyFile));
+        }
+
+        let name = request
+            .options
+            .new_name
+            .as_ref()
+            .or(request.buckets.first());
+        let total_bytes = point.files.iter().map(|file| file.bytes).sum();
+        let job = self.jobs.start(
+            name.cloned().unwrap_or_default(),
+            JobStep::Receiving,
+            total_bytes,
+        );
+        let (file_tx, files) = mpsc::channel(PREFETCHED_FILES);
+        let mut reader = ChainReader {
+            files,
+            key_file: key_file.map(|text| text.reveal().clone().into_bytes()),
+            cluster: point.base.file.cluster.clone(),
+            disk: Arc::clone(&self.disk),
+            job,
+        };
+
+        let permit = self.permits.acquire_long_job()?;
+        let selection =
+            (!request.buckets.is_empty()).then(|| BTreeSet::from_iter(request.buckets.clone()));
+        let at_ms = point.at_ms;
+        let combine = worker::run_blocking("combining increments", move || {
+            let _permit = permit;
+            Ok(reader.combine(at_ms, selection))
+        });
+        let send_files = async {
+            let file_tx = file_tx;
+            // The base comes last: its lines are written while the increments are looked up.
+            for file in point.files.iter().skip(1).chain(point.files.first()) {
+                let Ok(slot) = file_tx.reserve().await else {
+                    return;
+                };
+                slot.send((
+                    file.clone(),
+                    self.read_chain_file(&point.base.location, file),
+                ));
+            }
+        };
+
+        let (file, names) = match tokio::join!(combine, send_files).0? {
+            Ok(combined) => combined,
+            Err(CombineError::Other(error)) => return Err(error),
+            Err(CombineError::Damaged(file)) => {
+                let description = point.base.describe_damage(&file);
+                self.report_damage(&point.base.file.name, description.clone())
+                    .await;
+                return Err(refusal_error(description));
+            }
+        };
+        if let Some(missing) = request.buckets.iter().find(|name| !names.contains(*name)) {
+            let names = if names.is_empty() {
+                "none".to_owned()
+            } else {
+                quoted_list(&names)
+            };
+            let at = time::rfc3339(at_ms);
+            return Err(refusal_error(format!(
+                "there was no bucket `{missing}` at {at}; the buckets were {names}"
+            )));
+        }
+        Ok((file, public_keys, point.notes))
+    }
+}
+
+impl RestoreReport {
+    /// Adds the report of a further bucket's restore.
+    fn add(&mut self, other: Self) {
+        let Self {
+            made,
+            buckets,
+            stored,
+            expired,
+            users,
+            tokens,
+            kept,
+            mut notes,
+            is_copy,
+        } = other;
+        notes.retain(|note| !self.notes.contains(note));
+
+        self.made = made;
+        self.buckets.extend(buckets);
+        self.stored += stored;
+        self.expired += expired;
+        self.users += users;
+        self.tokens += tokens;
+        self.kept.extend(kept);
+        self.notes.extend(notes);
+        self.is_copy = is_copy;
+    }
+}
+
+/// Reads the files of a chain as they arrive. Its methods block.
+struct ChainReader {
+    files: mpsc::Receiver<(ChainFile, BodyChunks)>,
+    key_file: Option<Vec<u8>>,
+    cluster: String,
+    disk: Arc<DataDisk>,
+    job: Arc<Job>,
+}
+
+impl ChainReader {
+    fn combine(
+        &mut self,
+        at_ms: u64,
+        selection: Option<BTreeSet<String>>,
+    ) -> Result<(File, BTreeSet<String>), CombineError> {
+        let local_error = |error| CombineError::Other(NodeError::io("combining increments")(error));
+        let mut overlay = Overlay::create(self.disk.dir()).map_err(local_error)?;
+
+        loop {
+            let (file, chunks) = self
+                .files
+                .blocking_recv()
+                .ok_or(CombineError::Other(NodeError::Unconfirmed))?;
+            if file.previous_ms.is_some() {
+                self.read(file, chunks, |line| overlay.apply(line))?;
+                continue;
+            }
+
+            let output = self.disk.create_temp_file().map_err(local_error)?;
+            let mut combiner = Combiner::new(overlay, output, at_ms, selection);
+            self.read(file, chunks, |line| combiner.add_base_line(line))?;
+            return combiner.finish().map_err(local_error);
+        }
+    }
+
+    /// Visits the lines of a file, and verifies its checksum.
+    fn read(
+        &self,
+        file: ChainFile,
+        chunks: BodyChunks,
+        visit: impl FnMut(Line<'_>) -> io::Result<()>,
+    ) -> Result<(), CombineError> {
+        let mut input = ChunkReader {
+            chunks,
+            chunk: Bytes::new(),
+            digest: FileDigest::default(),
+            failure: None,
+            disk: &self.disk,
+            job: &self.job,
+        };
+        let result = self.visit_lines(&file, &mut input, visit);
+
+        // Only the checksum tells a damaged file from a wrong key, so read to the end in any case.
+        let _kept_as_failure = io::copy(&mut input, &mut io::sink());
+        let unreadable = |why: &dyn std::fmt::Display| {
+            CombineError::Other(refusal_error(format!(
+                "{} cannot be read: {why}",
+                file.path
+            )))
+        };
+        match (input.failure, result) {
+            (Some(why), _) => Err(unreadable(&why)),
+            (None, _) if input.digest.checksum() != file.checksum => {
+                Err(CombineError::Damaged(file))
+            }
+            (None, result) => result.map_err(|why| unreadable(&why)),
+        }
+    }
+
+    fn visit_lines(
+        &self,
+        file: &ChainFile,
+        input: &mut ChunkReader<'_>,
+        mut visit: impl FnMut(Line<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let decrypted = encryption::decrypting_reader(input, self.key_file.as_deref())
+            .map_err(io::Error::other)?;
+        let mut reader = Reader::open(decrypted.reader).map_err(io::Error::other)?;
+
+        let first_line = reader.next_line().map_err(io::Error::other)?;
+        let first_line = first_line.ok_or(io::ErrorKind::UnexpectedEof)?;
+        self.check_header(file, &first_line)?;
+        visit(first_line)?;
+
+        while let Some(line) = reader.next_line().map_err(io::Error::other)? {
+            visit(line)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a file is the one that its name claims, and that this release can read it.
+    fn check_header(&self, file: &ChainFile, first_line: &Line<'_>) -> io::Result<()> {
+        let foreign_error = || io::Error::other("it belongs to another chain, or was renamed");
+        let Line::Record(record) = first_line else {
+            return Err(foreign_error());
+        };
+
+        let (cluster, at, previous) = if let Record::Increment(header) = &**record {
+            if header.format > INCREMENT_FORMAT {
+                return Err(io::Error::other(format!(
+                    "release {} made it; update this cluster first",
+                    header.release
+                )));
+            }
+            (&header.cluster, &header.at, Some(header.previous.clone()))
+        } else if let Record::Backup(header) = &**record {
+            (&header.cluster, &header.started_at, None)
+        } else {
+            return Err(foreign_error());
+        };
+
+        let is_expected = *cluster == self.cluster
+            && *at == time::rfc3339(file.at_ms)
+            && previous == file.previous_ms.map(time::rfc3339);
+        if is_expected {
+            Ok(())
+        } else {
+            Err(foreign_error())
+        }
+    }
+}
+
+/// Reads a stream of chunks from a blocking thread, and computes its checksum.
+struct ChunkReader<'r> {
+    chunks: BodyChunks,
+    chunk: Bytes,
+    digest: FileDigest,
+    /// Why the stream ended early.
+    failure: Option<String>,
+    disk: &'r DataDisk,
+    job: &'r Job,
+}
+
+impl Read for ChunkReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() && self.failure.is_none() {
+            let Some(chunk) = self.chunks.blocking_recv() else {
+                return Ok(0);
+            };
+            // Each chunk leads to writes on the data disk, which must not use up its reserve.
+            match self.disk.check_space().map_err(io::Error::other).and(chunk) {
+                Ok(chunk) => {
+                    self.digest.update(&chunk);
+                    self.job.advance(chunk.len() as u64);
+                    self.chunk = chunk;
+                }
+                Err(error) => self.failure = Some(error.to_string()),
+            }
+        }
+
+        match &self.failure {
+            Some(why) => Err(io::Error::other(why.clone())),
+            None => (&mut self.chunk).reader().read(buffer),
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! `/settings/backups/to-time`: finds the saved moment for a time, shows what restoring it would
+//! replace, and starts that restore.
+
+use askama::Template;
+use axum::extract::State;
+use axum::http::Uri;
+
+use super::backups::PROGRESS_PATH;
+use crate::form::{self, Form};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
+use crate::{advice, show};
+use ringfort_backup::chain::catalog::{Origin, RestorableSpan};
+use ringfort_backup::restore::RestoreOptions;
+use ringfort_backup::restore::listed::without_progress;
+use ringfort_backup::restore::to_time::{RestorePlan, RestoreToTime};
+use ringfort_base::redact::Redacted;
+use ringfort_base::time;
+use ringfort_diagnostics::timeline::EntryView;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::control::State as ControlState;
+use ringfort_proto::control::replace::is_staging_bucket;
+use ringfort_proto::resource::ResourceKind;
+
+pub const PATH: &str = "/settings/backups/to-time";
+
+/// The timeline may date an action slightly after its first write, so a restore to before the
+/// action goes back this much further.
+const TIMELINE_MARGIN_MS: u64 = 2000;
+
+#[derive(Template)]
+#[template(path = "settings/restore_to_time.html")]
+struct RestoreToTimePage {
+    page: Page,
+    spans: Vec<RestorableSpan>,
+    form: Form,
+    plan: Option<RestorePlan>,
+    /// Why the form's time cannot be restored.
+    refusal: Option<String>,
+}
+
+/// The address of this page for undoing a timeline entry: an import, the removal of a bucket, or a
+/// deployment. `None` for other entries, and while backups have no increments.
+pub fn url_before(entry: &EntryView, state: &ControlState) -> Option<String> {
+    if state.sections.backup_chains.by_id.is_empty() {
+        return None;
+    }
+
+    let facts = entry.facts.as_ref()?;
+    let target = facts.resources.first()?;
+    let buckets = match (facts.action?, target.kind) {
+        (AuditAction::WriteData | AuditAction::Remove, ResourceKind::Bucket)
+            if !is_staging_bucket(&target.name) =>
+        {
+            target.name.clone()
+        }
+        (AuditAction::Deploy, _) => {
+            Vec::from_iter(state.declared_app_buckets()?.all.iter().cloned()).join(", ")
+        }
+        _ => return None,
+    };
+    let at = time::rfc3339(time::parse_rfc3339(&entry.at)?.saturating_sub(TIMELINE_MARGIN_MS));
+    (!buckets.is_empty()).then(|| {
+        format!(
+            "{PATH}?at={}&buckets={}",
+            show::escaped(&at),
+            show::escaped(&buckets)
+        )
+    })
+}
+
+/// Reads the request from either form of the page. `None` if it has no time.
+fn parse_request(node: &Node, form: &Form) -> Result<Option<RestoreToTime>, Problem> {
+    let Some(text) = form.non_empty("at") else {
+        return Ok(None);
+    };
+    // The field says that a time without an offset is in UTC.
+    let at = form
+        .period("at")
+        .ok()
+        .flatten()
+        .map_or_else(|| text.to_owned(), |period| time::rfc3339(period.first_ms));
+    let at_ms = node.backups.parse_restore_time(&at)?;
+
+    // The list of sources has values of the form `PLACE/CLUSTER`.
+    let origin = match form
+        .non_empty("source")
+        .map(|source| source.split_once('/'))
+    {
+        None => Origin::default(),
+        Some(source) => {
+            let (place, cluster) = source.unwrap_or_default();
+            Origin {
+                place: Some(
+                    place
+                        .parse()
+                        .map_err(|reason| form::field_error("source", reason))?,
+                ),
+                cluster: Some(cluster.to_owned()),
+            }
+        }
+    };
+
+    let buckets = Vec::from_iter(RestoreOptions::parse_bucket_names(form.text("buckets")));
+    let new_name = form.non_empty("as").map(str::to_owned);
+    let options = RestoreOptions {
+        replaces_existing: !buckets.is_empty() && new_name.is_none(),
+        new_name,
+        promotes_cluster: form.non_empty("promote").is_some(),
+        suspends_app: form.non_empty("hold_app").is_some(),
+        key_file_text: form
+            .non_empty("key")
+            .map(|text| Redacted::new(text.to_owned())),
+        ..RestoreOptions::default()
+    };
+    Ok(Some(RestoreToTime {
+        at_ms,
+        origin,
+        buckets,
+        options,
+    }))
+}
+
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let form = Form::parse(uri.query().unwrap_or_default())?;
+    let plan = async {
+        match parse_request(&node, &form)? {
+            Some(request) => Ok(Some(Box::pin(node.backups.plan_restore(&request)).await?)),
+            None => Ok::<_, Problem>(None),
+        }
+    };
+    let (plan, spans) = tokio::join!(plan, Box::pin(node.backups.restorable_spans()));
+
+    page::render(&RestoreToTimePage {
+        page: Page::new(&node, &context, Section::Settings, "Backups"),
+        spans: spans.spans,
+        refusal: plan
+            .as_ref()
+            .err()
+            .map(|problem| advice::sentence(&problem.detail)),
+        plan: plan.unwrap_or_default(),
+        form,
+    })
+}
+
+pub async fn restore(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let request =
+        parse_request(&node, &form)?.ok_or_else(|| form::field_error("at", "give a time"))?;
+
+    let backups = node.backups.clone();
+    node.backups.restore_in_background(async move {
+        let restore = |progress| backups.restore_to_time(&context.caller, request, progress);
+        Box::pin(without_progress(restore)).await
+    })?;
+    Ok(page::see_other(PROGRESS_PATH))
+}

@@ -1,0 +1,270 @@
+//! The names of the files of a backup chain. A node cannot decrypt its backups, so the names hold
+//! all that it needs to find a moment, to notice a gap and to verify a file.
+//!
+//! ```text
+//! STEM.backup.gz[.age]                                          the base
+//! increments/STEM/ringfort-TIME-SUM.base.sha256                 the base's time and checksum
+//! increments/STEM/ringfort-TIME-PREVIOUS-SUM.increment.gz[.age] an increment
+//! increments/STEM/ringfort-TIME-PREVIOUS.increment.gz[.age]     one that was uploaded in parts,
+//! increments/STEM/ringfort-TIME-SUM.sha256                      and its checksum
+//! ```
+//!
+//! `TIME` is the time of the file's snapshot in Unix milliseconds, and `PREVIOUS` is the `TIME` of
+//! the file that it builds on. `SUM` is the first half of the file's SHA-256, in hex. Two increments
+//! may build on the same file, if a writer failed before it recorded its increment. Both are valid.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ENCRYPTED_SUFFIX, FILE_NAME_SUFFIX, without_encrypted_suffix};
+use ringfort_base::codec;
+
+/// The folder that holds the folders of all chains, beside their bases.
+pub const INCREMENTS_FOLDER: &str = "increments";
+const PREFIX: &str = "ringfort-";
+const INCREMENT_SUFFIX: &str = ".increment.gz";
+const CHECKSUM_SUFFIX: &str = ".sha256";
+const BASE_CHECKSUM_SUFFIX: &str = ".base.sha256";
+
+/// The first half of a file's SHA-256.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Checksum([u8; 16]);
+
+impl From<[u8; 32]> for Checksum {
+    fn from(sha256: [u8; 32]) -> Self {
+        Self(sha256.first_chunk().copied().unwrap_or_default())
+    }
+}
+
+/// The path of a chain's folder, relative to the directory of its base.
+pub fn folder_of(base_name: &str) -> String {
+    let stem = without_encrypted_suffix(base_name).trim_end_matches(FILE_NAME_SUFFIX);
+    format!("{INCREMENTS_FOLDER}/{stem}")
+}
+
+/// Whether `path` has the form of a file in a chain's folder. Such a path cannot leave the backup
+/// directory.
+pub fn is_chain_file(path: &str) -> bool {
+    matches!(
+        *path.split('/').collect::<Vec<_>>(),
+        [INCREMENTS_FOLDER, stem, name] if stem.starts_with(PREFIX) && name.starts_with(PREFIX)
+    )
+}
+
+pub fn base_checksum_name(at_ms: u64, Checksum(sum): Checksum) -> String {
+    format!("{PREFIX}{at_ms}-{}{BASE_CHECKSUM_SUFFIX}", codec::hex(&sum))
+}
+
+pub fn is_base_checksum(name: &str) -> bool {
+    name.ends_with(BASE_CHECKSUM_SUFFIX)
+}
+
+/// An increment's place in its chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Link {
+    pub at_ms: u64,
+    pub previous_ms: u64,
+}
+
+impl Link {
+    /// The increment's name. Without a `checksum`, the increment counts only once the file
+    /// [`Self::checksum_name`] exists.
+    pub fn name(self, checksum: Option<Checksum>, is_encrypted: bool) -> String {
+        let Self { at_ms, previous_ms } = self;
+        let sum = checksum.map_or_default(|Checksum(sum)| format!("-{}", codec::hex(&sum)));
+        let suffix = if is_encrypted { ENCRYPTED_SUFFIX } else { "" };
+        format!("{PREFIX}{at_ms}-{previous_ms}{sum}{INCREMENT_SUFFIX}{suffix}")
+    }
+
+    pub fn checksum_name(self, Checksum(sum): Checksum) -> String {
+        format!(
+            "{PREFIX}{}-{}{CHECKSUM_SUFFIX}",
+            self.at_ms,
+            codec::hex(&sum)
+        )
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IncrementFile {
+    pub name: String,
+    pub bytes: u64,
+    pub link: Link,
+    pub checksum: Checksum,
+}
+
+/// The contents of a chain's folder.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChainFiles {
+    /// The time of the base's snapshot.
+    pub base_ms: u64,
+    pub base_checksum: Checksum,
+    /// The increments by their times.
+    pub increments: BTreeMap<u64, IncrementFile>,
+}
+
+/// An increment that a later one builds on is missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gap {
+    pub missing_ms: u64,
+    /// The newest moment before the gap that can be restored.
+    pub intact_until_ms: u64,
+}
+
+impl ChainFiles {
+    /// Reads a folder's names and sizes. `None` if the base's checksum is missing: the base is then
+    /// an ordinary backup, whose values need not be of one moment.
+    pub fn parse(listing: &[(String, u64)]) -> Option<Self> {
+        let checksums_with = |suffix: &'static str| {
+            listing.iter().filter_map(move |(name, _)| {
+                let (at_ms, sum) = name
+                    .strip_prefix(PREFIX)?
+                    .strip_suffix(suffix)?
+                    .split_once('-')?;
+                Some((at_ms.parse::<u64>().ok()?, Checksum(codec::from_hex(sum)?)))
+            })
+        };
+        let (base_ms, base_checksum) = checksums_with(BASE_CHECKSUM_SUFFIX).next()?;
+        let separate_checksums: BTreeMap<_, _> = checksums_with(CHECKSUM_SUFFIX).collect();
+
+        let parse_increment = |(name, bytes): &(String, u64)| {
+            let fields = without_encrypted_suffix(name).strip_prefix(PREFIX)?;
+            let mut fields = fields.strip_suffix(INCREMENT_SUFFIX)?.split('-');
+            let link = Link {
+                at_ms: fields.next()?.parse().ok()?,
+                previous_ms: fields.next()?.parse().ok()?,
+            };
+            let checksum = match fields.next() {
+                Some(sum) => Checksum(codec::from_hex(sum)?),
+                None => *separate_checksums.get(&link.at_ms)?,
+            };
+            let file = IncrementFile {
+                name: name.clone(),
+                bytes: *bytes,
+                link,
+                checksum,
+            };
+            (link.previous_ms < link.at_ms).then_some((link.at_ms, file))
+        };
+        Some(Self {
+            base_ms,
+            base_checksum,
+            increments: listing.iter().filter_map(parse_increment).collect(),
+        })
+    }
+
+    /// The chain's newest moment that is not after `at_ms`. It may lie behind a gap.
+    pub fn moment_until(&self, at_ms: u64) -> Option<u64> {
+        let newest_increment = self.increments.range(..=at_ms).next_back();
+        let moment_ms = newest_increment.map_or(self.base_ms, |(moment_ms, _)| *moment_ms);
+        (moment_ms <= at_ms).then_some(moment_ms)
+    }
+
+    /// The increments that lead from the base to `moment_ms`, the oldest first.
+    pub fn path_to(&self, mut moment_ms: u64) -> Result<Vec<&IncrementFile>, Gap> {
+        let mut path = Vec::new();
+        while moment_ms != self.base_ms {
+            let increment = self.increments.get(&moment_ms).ok_or_else(|| Gap {
+                missing_ms: moment_ms,
+                intact_until_ms: self.intact_until(moment_ms),
+            })?;
+            path.push(increment);
+            moment_ms = increment.link.previous_ms;
+        }
+        path.reverse();
+        Ok(path)
+    }
+
+    /// The newest moment up to `at_ms` whose increments all exist.
+    pub fn intact_until(&self, at_ms: u64) -> u64 {
+        let mut intact_moments = BTreeSet::from([self.base_ms]);
+        for (moment_ms, increment) in self.increments.range(..=at_ms) {
+            if intact_moments.contains(&increment.link.previous_ms) {
+                intact_moments.insert(*moment_ms);
+            }
+        }
+        intact_moments.last().copied().unwrap_or(self.base_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ChainFiles, Checksum, Gap, Link, base_checksum_name, is_chain_file};
+
+    const SUM: Checksum = Checksum([7; 16]);
+
+    /// A chain with its base at time 100, and increments with these times and predecessors.
+    fn chain(links: &[(u64, u64)]) -> ChainFiles {
+        let increments = links
+            .iter()
+            .map(|&(at_ms, previous_ms)| Link { at_ms, previous_ms }.name(Some(SUM), true));
+        let listing: Vec<_> = increments
+            .chain([base_checksum_name(100, SUM)])
+            .map(|name| (name, 1))
+            .collect();
+        ChainFiles::parse(&listing).unwrap()
+    }
+
+    #[test]
+    fn the_moment_is_never_after_the_requested_time() {
+        let chain = chain(&[(200, 100), (300, 200)]);
+
+        let moments = [99, 100, 299, 300].map(|at_ms| chain.moment_until(at_ms));
+
+        assert_eq!(moments, [None, Some(100), Some(200), Some(300)]);
+    }
+
+    #[test]
+    fn a_path_skips_an_increment_that_nothing_builds_on() {
+        let chain = chain(&[(200, 100), (250, 100), (300, 250)]);
+
+        let path = chain.path_to(300).unwrap();
+
+        assert_eq!(
+            Vec::from_iter(path.iter().map(|it| it.link.at_ms)),
+            [250, 300]
+        );
+    }
+
+    #[test]
+    fn a_gap_names_the_missing_increment_and_the_last_intact_moment() {
+        let chain = chain(&[(200, 100), (400, 300), (500, 400)]);
+
+        assert_eq!(
+            chain.path_to(500),
+            Err(Gap {
+                missing_ms: 300,
+                intact_until_ms: 200
+            })
+        );
+    }
+
+    #[test]
+    fn an_increment_in_parts_counts_only_with_its_checksum() {
+        let link = Link {
+            at_ms: 200,
+            previous_ms: 100,
+        };
+        let names = [
+            base_checksum_name(100, SUM),
+            link.name(None, false),
+            link.checksum_name(SUM),
+        ];
+        let listing = names.map(|name| (name, 1));
+
+        let counts = [&listing[..2], &listing]
+            .map(|listing| ChainFiles::parse(listing).unwrap().increments.len());
+
+        assert_eq!(counts, [0, 1]);
+    }
+
+    #[test]
+    fn a_chain_file_stays_inside_the_backup_directory() {
+        let paths = [
+            "increments/ringfort-a/ringfort-b",
+            "increments/../ringfort-b",
+            "increments/ringfort-a/../../x",
+        ];
+
+        assert_eq!(paths.map(is_chain_file), [true, false, false]);
+    }
+}

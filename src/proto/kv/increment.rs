@@ -1,0 +1,188 @@
+//! The rules of *increments*. An increment holds the keys that have changed since the previous
+//! one, as of one cluster-wide snapshot (ADR 58).
+//!
+//! Each node numbers the changes of its storage index. A [`Cursor`] holds one such sequence number
+//! for each node. At a snapshot, each node *lists* its keys that changed at or after the cursor. A
+//! listed key is then merged over its *readers*: the nodes of the snapshot that count towards the
+//! key's read quorum. The merged value replaces the value that was saved before.
+//!
+//! The rules maintain one invariant. If a node's copy of a key is below the cursor, then the copy
+//! is saved, and every later read quorum includes it. So a later increment cannot replace the copy
+//! with an older value, whichever nodes are down by then.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::mutant::Mutant;
+use ringfort_base::id::NodeId;
+
+#[cfg(test)]
+mod tests;
+pub mod wire;
+
+/// A node reserves this many sequence numbers at a time. See [`Runs`].
+const RESERVED_SEQNOS: u64 = 1 << 20;
+/// The number of runs that a node remembers.
+const RUNS_MAX: usize = 16;
+
+/// A point in one node's sequence of changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// The random id of the run that issued the position. See [`Runs`].
+    pub run: u64,
+    /// The first sequence number that is not before the position.
+    pub seqno: u64,
+}
+
+/// For each node, the position from which the next increment lists its changes. A node without an
+/// entry lists all its keys.
+pub type Cursor = BTreeMap<NodeId, Position>;
+
+/// A node's durable record of the positions that it has issued.
+///
+/// A *run* is the time from opening the index to closing it. A crash loses the newest sequence
+/// numbers, and the next run would assign them again, below a cursor. So a run durably reserves
+/// numbers before it issues a position, and the next run starts above the reservation.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Runs {
+    /// The end of each run's reservation, the oldest run first.
+    reservations: Vec<Position>,
+}
+
+impl Runs {
+    /// The first sequence number of a new run, given the highest number in the index.
+    pub fn first_seqno(&self, highest_stored: Option<u64>) -> u64 {
+        let above_stored = highest_stored.map_or(0, |seqno| seqno + 1);
+        match self.reservations.last() {
+            Some(end) if !Mutant::ReuseSequenceNumbers.is_on() => above_stored.max(end.seqno),
+            Some(_) | None => above_stored,
+        }
+    }
+
+    /// Returns the record that must be durable before `position` is issued, or `None` if this
+    /// record already covers it.
+    pub fn reserving(&self, position: Position) -> Option<Self> {
+        if self.resolve(Some(position)) == position.seqno && self.find(position.run).is_some() {
+            return None;
+        }
+
+        let mut reservations = self.reservations.clone();
+        reservations.retain(|end| end.run != position.run);
+        reservations.push(Position {
+            seqno: position.seqno + RESERVED_SEQNOS,
+            ..position
+        });
+        reservations.drain(..reservations.len().saturating_sub(RUNS_MAX));
+        Some(Self { reservations })
+    }
+
+    /// The sequence number from which the node lists its changes for a cursor at `position`.
+    ///
+    /// An unknown run means that the index was replaced, so all keys count as changed. A position
+    /// beyond its run's reservation means that the data directory was restored from an older copy.
+    /// The numbers after that reservation have then been assigned again.
+    pub fn resolve(&self, position: Option<Position>) -> u64 {
+        let Some(position) = position else { return 0 };
+        if Mutant::TrustAnyPosition.is_on() {
+            return position.seqno;
+        }
+        self.find(position.run)
+            .map_or(0, |end| end.seqno.min(position.seqno))
+    }
+
+    /// A node may agree to purge a tombstone only if the tombstone's sequence number is below the
+    /// returned limit. Otherwise some increment has not saved the deletion yet, and never would.
+    /// `positions` holds this node's position in each cursor that is in use. Without any cursor,
+    /// there is no limit.
+    pub fn purge_limit(&self, positions: impl Iterator<Item = Option<Position>>) -> Option<u64> {
+        if Mutant::PurgeAheadOfTheCursor.is_on() {
+            return None;
+        }
+        positions.map(|position| self.resolve(position)).min()
+    }
+
+    fn find(&self, run: u64) -> Option<&Position> {
+        self.reservations.iter().find(|end| end.run == run)
+    }
+}
+
+/// What one node of the snapshot holds under a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Replica {
+    pub node: NodeId,
+    /// The content hash of the node's copy.
+    pub fingerprint: u64,
+    /// The sequence number of the copy, if the node has listed it.
+    pub listed_seqno: Option<u64>,
+    /// Whether the node counts towards the key's read quorum. Any other node may hold a value
+    /// whose deletion has been purged, so its copy is never merged.
+    pub is_reader: bool,
+}
+
+/// The copies of one key that at least one node has listed. A reader without a copy has no entry.
+#[derive(Debug, Clone, Copy)]
+pub struct ChangedKey<'r>(pub &'r [Replica]);
+
+impl<'r> ChangedKey<'r> {
+    /// The copies whose merge is the key's value: one for each distinct fingerprint among the
+    /// readers. Of equal copies, the first is returned.
+    pub fn copies_to_merge(self) -> impl Iterator<Item = &'r Replica> {
+        let is_merged = move |replica: &&Replica| {
+            if Mutant::MergeOnlyListedCopies.is_on() && replica.listed_seqno.is_none() {
+                return false;
+            }
+            replica.is_reader || Mutant::MergeAnUnsyncedCopy.is_on()
+        };
+        let candidates = self.0.iter().filter(is_merged);
+        candidates.clone().filter(move |replica| {
+            let mut equal_copies = candidates
+                .clone()
+                .filter(|other| other.fingerprint == replica.fingerprint);
+            equal_copies.next() == Some(replica)
+        })
+    }
+
+    /// Whether the increment must hold the key, whose merged value has the fingerprint `merged`. It
+    /// need not if a reader had that value below the cursor. This keeps the copies that repair and
+    /// handoff make out of the increment.
+    ///
+    /// The module's invariant needs overlapping read and write quorums. Without them, a stale
+    /// reader may have replaced the saved value, and only its repaired copy corrects that.
+    pub fn must_be_saved(self, merged: u64, do_quorums_overlap: bool) -> bool {
+        !do_quorums_overlap
+            || !self.0.iter().any(|replica| {
+                replica.is_reader
+                    && replica.listed_seqno.is_none()
+                    && (replica.fingerprint == merged || Mutant::SkipAnyUnlistedKey.is_on())
+            })
+    }
+
+    /// Moves `cursor` back, so that the next increment lists each copy again that a later read
+    /// quorum could miss. Such a copy is usually a write that was in flight at the snapshot.
+    /// `stable_count` is the number of readers that must hold a copy for it to pass.
+    pub fn hold_back(self, cursor: &mut Cursor, merged: Option<u64>, stable_count: usize) {
+        if Mutant::PassAnUnreplicatedCopy.is_on() {
+            return;
+        }
+
+        let is_stable = |fingerprint: u64| {
+            let holders = self
+                .0
+                .iter()
+                .filter(|replica| replica.is_reader && replica.fingerprint == fingerprint);
+            holders.count() >= stable_count.max(1)
+        };
+
+        for replica in self.0 {
+            let is_in_stable_merge = replica.is_reader && merged.is_some_and(is_stable);
+            if let Some(seqno) = replica.listed_seqno
+                && !is_stable(replica.fingerprint)
+                && !is_in_stable_merge
+                && let Some(position) = cursor.get_mut(&replica.node)
+            {
+                position.seqno = position.seqno.min(seqno);
+            }
+        }
+    }
+}

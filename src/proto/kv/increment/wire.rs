@@ -1,0 +1,52 @@
+//! The messages with which one node reads an increment from the nodes of a snapshot.
+
+use serde::{Deserialize, Serialize};
+
+use super::Position;
+use crate::kv::wire::{EncodedObject, WireKey};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IncrementRequest {
+    /// Starts to list the node's keys that changed at or after this position.
+    FirstPage(Option<Position>),
+    /// Continues the listing. Each page is sent only once.
+    NextPage,
+    /// Requests the node's copy of each key.
+    Copies {
+        keys: Vec<WireKey>,
+        with_objects: bool,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IncrementResponse {
+    Page(ChangePage),
+    /// The copies of the first keys of the request, as many as fit into a response.
+    Copies(Vec<Option<StoredCopy>>),
+}
+
+/// A part of a node's changed keys, in the order of its storage index.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangePage {
+    /// The node's position at the snapshot.
+    pub position: Position,
+    pub changes: Vec<ListedChange>,
+    /// The listing is complete up to and including this key. `None` on the last page.
+    pub listed_until: Option<WireKey>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedChange {
+    pub key: WireKey,
+    pub seqno: u64,
+    pub fingerprint: u64,
+    pub object_bytes: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredCopy {
+    pub fingerprint: u64,
+    pub object_bytes: u64,
+    /// Set if the request asked for objects.
+    pub object: Option<EncodedObject>,
+}
