@@ -44,12 +44,18 @@ def restore_late_address(run, rng):
 
 
 def restore_and_check(run, address_delay):
-    spare, office = run.cluster.create("spare", run.round), Office()
-    checks = Checks(run.workload, spare, office)
+    spare = run.cluster.create("spare", run.round)
     spare.start()
     spare.command("restore", run.backup.file, "--promote")
+    check_restored(run, spare, run.backup.acknowledged, address_delay)
 
-    checks.has_issued(run.backup.acknowledged, dict.fromkeys(run.backup.acknowledged, math.inf))
+
+def check_restored(run, spare, acknowledged, address_delay):
+    """Lets a restored cluster finish all its work, and then discards it."""
+    office = Office()
+    checks = Checks(run.workload, spare, office)
+
+    checks.has_issued(acknowledged, dict.fromkeys(acknowledged, math.inf))
     meters = checks.await_states("Meter")
 
     run.threads.sleep(address_delay)

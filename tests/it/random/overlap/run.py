@@ -28,7 +28,7 @@ import time
 import traceback
 
 from nodes import BadAnswer, Violation
-from overlap import faults, operators
+from overlap import faults, moments, operators
 from overlap.checks import Checks, nothing_panicked
 from overlap.cluster import Cluster
 from overlap.deployments import Deployments
@@ -45,6 +45,7 @@ MEMBERSHIP = named(operators.join, operators.join_wrong_clock, operators.drain, 
 DEPLOYMENTS = named(operators.migrate, operators.add_queue, operators.rollback)
 RESTORES = named(operators.restore, operators.restore_late_address)
 STEPS = FAULTS | MEMBERSHIP | DEPLOYMENTS | RESTORES | named(operators.backup, faults.stall_server)
+STEPS |= named(moments.restore_to_time)
 
 SHORT_SEED = 1
 # The kills come early, so that the leases of their jobs run out during the other steps.
@@ -55,6 +56,7 @@ SHORT_ROUND = [["kill", "power-cut", "split", "full-disk", "all-disks-full", "wr
                ["stall-server"]]
 # The workload stops for an audit, so most rounds go without one and inherit the backlog.
 ROUNDS_PER_AUDIT = 4
+TIMES_PER_ROUND = 5
 MONITOR_SECONDS = 2
 
 
@@ -73,12 +75,15 @@ class Run:
         self.deployments = Deployments(self.cluster)
         self.workload = Workload(self.cluster, ["Account"] if options.backups else OBJECTS, self.counts)
         self.office = Office()
+        self.history = moments.History(self)
 
     def play(self):
         self.set_up()
         self.workload.start(self.options.seed)
         self.threads.spawn(self.monitor)
         self.grow()
+        if self.options.times:
+            self.history.start()
 
         while True:
             self.round += 1
@@ -87,11 +92,13 @@ class Run:
             if self.is_over():
                 break
 
-            if self.round % ROUNDS_PER_AUDIT == 0:
+            # An audit stops the timers, which a restore of that time would take for lost.
+            if self.round % ROUNDS_PER_AUDIT == 0 and not self.options.times:
                 self.audit()
                 self.cancel_waiting_jobs()
                 self.workload.start(f"{self.options.seed}/{self.round}")
 
+        self.history.is_stopping.set()
         self.audit()
         self.say("end all checks")
 
@@ -112,7 +119,7 @@ class Run:
         cluster = self.cluster
         second, third = cluster.create("n2"), cluster.create("n3")
 
-        if self.has("join-wrong-clock") and not self.options.backups:
+        if self.has("join-wrong-clock") and not self.options.backups and not self.options.times:
             self.say("n2 joins with a wrong clock")
             self.counts["join-wrong-clock"] += 1
             with cluster.wrong_clock(second):
@@ -132,6 +139,9 @@ class Run:
         """The tracks of this round."""
         if self.options.backups:
             return [["backup", "restore"]]
+        if self.options.times:
+            self.counts["(purged tombstones)"] = max(self.counts["(purged tombstones)"], self.history.purged_count())
+            return [["kill"], ["join" if self.round % 2 else "restart"], ["restore-to-time"] * TIMES_PER_ROUND]
         if self.options.short:
             return SHORT_ROUND
 
@@ -171,6 +181,8 @@ class Run:
     def is_over(self):
         if self.options.backups:
             return self.round >= self.options.backups
+        if self.options.times:
+            return self.round * TIMES_PER_ROUND >= self.options.times
         return self.options.short or time.monotonic() - self.begin > 60 * self.options.minutes
 
     def monitor(self):
@@ -245,6 +257,7 @@ def parse_options():
     length.add_argument("--minutes", type=float, default=5, help="begin new rounds for this long; default 5")
     length.add_argument("--short", action="store_true", help="the run of the check: one fixed round with brief faults")
     length.add_argument("--backups", type=int, metavar="N", help="only N backups of the accounts, each restored")
+    length.add_argument("--times", type=int, metavar="N", help="only kills, joins and N restores to random times")
 
     options = parser.parse_args()
     if options.seed is None:
