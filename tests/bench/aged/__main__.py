@@ -1,6 +1,7 @@
 """Measures what three nodes cost once they hold many keys. Needs root, an idle machine, and about 30 GB of disk.
 
 steady   the same load at two sizes: readings, as many expiries, queue jobs, and 1 GB of files at rest
+backups  that load, and then saturated writes, without and with increments
 outage   a node misses 300,000 writes at the larger size, while its peers restart
 quiet    two readings a second, with pauses, beside 1 GB of files
 resize   from three nodes to four and back, then `bucket rm`, under load
@@ -82,13 +83,37 @@ def prepare(keys):
 
 
 @contextlib.contextmanager
-def running(keys):
+def increments(node):
+    """Lets one node make backups, and waits until its base is written and verified."""
+
+    def restart(backup_dir):
+        node.stop()
+        node.backup_dir = backup_dir
+        node.start()
+
+    with tempfile.TemporaryDirectory(dir=node.cluster.dir) as backup_dir:
+        began = time.monotonic()
+        restart(backup_dir)
+        wait_for("the base", lambda: node.metric("backup_current_timestamp_seconds"), 3 * HOUR)
+        base_bytes = sum(path.stat().st_size for path in Path(backup_dir).glob("*.backup.gz"))
+        report("the base", {"seconds": time.monotonic() - began, "MB": base_bytes / 1e6})
+        wait_for("the check of the base", lambda: node.metric("backup_checked_bytes_total") >= base_bytes)
+        yield
+
+        # A chain that is left behind would hold back the purges of the next run.
+        restart("")
+        wait_for("the end of the chain", lambda: not node.metric("backup_current_timestamp_seconds"))
+
+
+@contextlib.contextmanager
+def running(keys, has_increments=False):
     prepare(keys)
     cluster = Cluster(options.binary, options.keep / str(keys), options.memory_mib)
     try:
         cluster.start()
         wait_for("the Merkle trees", lambda: None not in cluster.digests(), 3 * HOUR)
-        yield cluster
+        with increments(cluster.nodes[0]) if has_increments else contextlib.nullcontext():
+            yield cluster
     finally:
         cluster.stop()
         cluster.save()
@@ -121,15 +146,17 @@ def stolen_seconds():
     return int(Path("/proc/stat").read_text().split()[8]) / 100
 
 
-def measure_steady(keys):
+def measure_steady(cluster, keys):
     def totals():
         figures = cluster.usage()
         figures["MB scrubbed"] = sum(node.metric("survey_bytes_total") for node in cluster.nodes) / 1e6
         figures["purged keys"] = cluster.nodes[0].metric("purged_graves_total")
         figures["stolen s"] = stolen_seconds()
+        if cluster.nodes[0].backup_dir:
+            figures["MB of increments"] = cluster.nodes[0].metric("backup_increment_bytes_total") / 1e6
         return figures
 
-    with running(keys) as cluster, Load(cluster, put_reading, RATE) as puts, Load(cluster, run_job, JOBS_RATE) as jobs:
+    with Load(cluster, put_reading, RATE) as puts, Load(cluster, run_job, JOBS_RATE) as jobs:
         time.sleep(options.warm_up)
         puts.latencies.clear()
         before = totals()
@@ -146,9 +173,52 @@ def measure_steady(keys):
 
 
 def steady():
-    small, *larger = map(measure_steady, options.keys)
+    def measure(keys):
+        with running(keys) as cluster:
+            return measure_steady(cluster, keys)
+
+    small, *larger = map(measure, options.keys)
     for figures in larger:
-        report("large / small", {name: figures.get(name, 0) / value for name, value in small.items() if value})
+        report("large / small", ratios(figures, small))
+
+
+def ratios(figures, baseline):
+    return {name: figures.get(name, 0) / value for name, value in baseline.items() if value}
+
+
+def saturated_rate(cluster):
+    """The readings a second that batches achieve."""
+    began, count = time.monotonic(), 0
+    while time.monotonic() - began < options.saturated_seconds:
+        fill(cluster, 100_000)
+        count += 100_000
+    return count / (time.monotonic() - began)
+
+
+def backups():
+    def measure(keys, has_increments):
+        with running(keys, has_increments) as cluster:
+            return measure_steady(cluster, keys)
+
+    def measure_saturated(keys, has_increments):
+        with running(keys, has_increments) as cluster:
+            return saturated_rate(cluster)
+
+    own_costs = []
+    for keys in options.keys:
+        without, with_increments = measure(keys, False), measure(keys, True)
+        report("with / without increments", ratios(with_increments, without))
+        own_costs.append(with_increments["processor s"] - without["processor s"])
+    report(
+        "the increments' own processor s",
+        {f"at {keys} keys": it for keys, it in zip(options.keys, own_costs, strict=True)},
+    )
+
+    # These writes enlarge the data, so they come last.
+    without, with_increments = (measure_saturated(options.keys[0], it) for it in (False, True))
+    report(
+        "saturated writes a second", {"without": without, "with": with_increments, "ratio": with_increments / without}
+    )
 
 
 def outage():
@@ -229,7 +299,7 @@ def resize():
     shutil.rmtree(cluster.dir)
 
 
-PARTS = {part.__name__: part for part in (steady, outage, quiet, resize)}
+PARTS = {part.__name__: part for part in (steady, backups, outage, quiet, resize)}
 PARTS |= {it.__name__: lambda it=it: it(options) for it in (large.history, large.uploads, large.restore, seaweed.s3)}
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -246,6 +316,7 @@ parser.add_argument("--files-mb", type=int, default=1000)
 parser.add_argument("--memory-mib", type=int, default=1024, help="the cap of each node, with its page cache")
 parser.add_argument("--warm-up", type=int, default=600, help="seconds")
 parser.add_argument("--seconds", type=int, default=600)
+parser.add_argument("--saturated-seconds", type=int, default=180)
 parser.add_argument("--keep", type=Path, help="keep the data here for later runs; `fill` only creates it")
 options = parser.parse_args()
 

@@ -53,6 +53,8 @@ class Node:
         self.cluster, self.name, self.process = cluster, name, None
         self.port, self.peer_port = cluster.state["ports"].setdefault(name, [free_port(), free_port()])
         self.data = cluster.dir / name
+        # A default backup would fall into a measurement. Earlier releases also take this value for `off`.
+        self.backup_dir = ""
 
         groups = Path("/sys/fs/cgroup")
         is_v1 = (groups / "memory/cgroup.procs").exists()
@@ -70,8 +72,7 @@ class Node:
 
         command += [self.cluster.binary, "run", "--name", self.name, "--data", self.data, *flags]
         command += ["--listen", f"http://127.0.0.1:{self.port}", "--peer-listen", f"127.0.0.1:{self.peer_port}"]
-        # A default backup would fall into a measurement. Earlier releases understand this value too.
-        environment = os.environ | {"RINGFORT_BACKUP_DIR": ""}
+        environment = os.environ | {"RINGFORT_BACKUP_DIR": self.backup_dir}
         environment["RINGFORT_TEST_CUT_FILE"] = str(self.cluster.dir / "drill")
         with open(self.cluster.dir / f"{self.name}.log", "a") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
