@@ -385,6 +385,7 @@ async fn the_check_finds_a_missing_increment_and_a_new_base_follows() {
 #[tokio::test]
 async fn a_site_that_has_removed_its_only_bucket_restores_its_own_data() {
     let lost = Site::start().await;
+    change(&lost.owner, "DELETE", "/v1/buckets/firmware", "").await;
     change(&lost.owner, "PUT", "/v1/buckets/b", r#"{"kind":"lww"}"#).await;
     change(&lost.owner, "PUT", "/v1/kv/b/k", "of the lost site").await;
     lost.begin_chain().await;
