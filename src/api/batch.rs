@@ -32,7 +32,7 @@ use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_kv::requests::{ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{DELETES, OK, READS, SeriesKind, WRITES};
+use ringfort_observe::outcomes::{DELETES, READS, SeriesKind, SeriesResult, WRITES};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::embed;
@@ -387,10 +387,10 @@ async fn run_operation(
         OpKind::Put | OpKind::Patch => WRITES,
         OpKind::Delete => DELETES,
     };
-    let result_code = match &result {
-        Ok(OpResult::Several { .. }) => "siblings",
-        Ok(_) => OK,
-        Err(problem) => problem.code,
+    let series_result = match &result {
+        Ok(OpResult::Several { .. }) => SeriesResult::Siblings,
+        Ok(_) => SeriesResult::Ok,
+        Err(problem) => SeriesResult::from_name(problem.code),
     };
     let token_name = if caller.via == Via::Token {
         &*caller.name
@@ -399,7 +399,7 @@ async fn run_operation(
     };
     let outcome = Outcome {
         token_name,
-        ..Outcome::new(activity, (SeriesKind::Bucket, &op.bucket), result_code)
+        ..Outcome::new(activity, (SeriesKind::Bucket, &op.bucket), series_result)
     };
     count::record_batch_operation(node, caller, &outcome, result.as_ref().err());
 

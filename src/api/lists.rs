@@ -31,7 +31,7 @@ use crate::endpoint::{Describe, Routes};
 use crate::kv;
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_http::count::OutcomeOverride;
-use ringfort_observe::outcomes::{EMPTY, NOTHING_NEW};
+use ringfort_observe::outcomes::SeriesResult;
 
 mod page;
 
@@ -180,7 +180,11 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let has_cursor = ["after", "after_b64"]
         .iter()
         .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
-    let empty_page_outcome = if has_cursor { NOTHING_NEW } else { EMPTY };
+    let empty_page_outcome = if has_cursor {
+        SeriesResult::NothingNew
+    } else {
+        SeriesResult::Empty
+    };
     let index_name = query.text("index")?;
     let outcome_override = OutcomeOverride {
         activity: index_name.map(|_| "queries"),

@@ -25,7 +25,7 @@ use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
 use ringfort_observe::outcomes::dependencies::RecentError;
-use ringfort_observe::outcomes::{NO_ADDRESS, OK, SeriesKind};
+use ringfort_observe::outcomes::{NO_ADDRESS, SeriesKind, SeriesResult};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::app::{AppCommand, Server};
 use ringfort_proto::control::Command;
@@ -325,10 +325,12 @@ impl ExternalServers {
 
         let status = result.as_ref().map(Response::status);
         let (result_label, detail) = match &status {
-            Err((503, code, _)) if duration.is_none() => (*code, NO_ADDRESS),
-            Ok(status) if status.as_u16() >= 400 => ("status", status.as_str()),
-            Ok(_) => (OK, ""),
-            Err((_, code, _)) => (*code, ""),
+            Err((503, code, _)) if duration.is_none() => {
+                (SeriesResult::from_name(code), NO_ADDRESS)
+            }
+            Ok(status) if status.as_u16() >= 400 => (SeriesResult::Status, status.as_str()),
+            Ok(_) => (SeriesResult::Ok, ""),
+            Err((_, code, _)) => (SeriesResult::from_name(code), ""),
         };
         let duration = duration.unwrap_or_default();
         self.outcomes.add(

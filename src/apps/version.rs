@@ -35,9 +35,7 @@ use crate::view::HandlerStats;
 use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
-use ringfort_observe::outcomes::{
-    HTTP_HANDLER_EXPORT, METHOD_CALLS, OK, SeriesKind, VISITOR_REFUSED,
-};
+use ringfort_observe::outcomes::{HTTP_HANDLER_EXPORT, METHOD_CALLS, SeriesKind, SeriesResult};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
@@ -584,10 +582,10 @@ impl Version {
             Err(CallError::NestedRequestFailed { status: 429 })
                 if call.sender_id.is_some_and(is_visitor_id) =>
             {
-                VISITOR_REFUSED
+                SeriesResult::VisitorRefused
             }
-            Ok(_) if !has_failed => OK,
-            Ok(_) | Err(_) => "failed",
+            Ok(_) if !has_failed => SeriesResult::Ok,
+            Ok(_) | Err(_) => SeriesResult::Failed,
         };
 
         let duration = call.queued_at.elapsed();
@@ -788,7 +786,11 @@ impl Version {
     /// result.
     pub(crate) fn record_duplicate_call(&self, export: &str) {
         self.services.outcome_stats.add(
-            &outcomes::Outcome::new(METHOD_CALLS, (SeriesKind::Export, export), "duplicate"),
+            &outcomes::Outcome::new(
+                METHOD_CALLS,
+                (SeriesKind::Export, export),
+                SeriesResult::Duplicate,
+            ),
             1,
         );
     }

@@ -2,21 +2,31 @@
 
 /// Declares an enum whose variants are strings in JSON and in the OpenAPI schema. An extra variant,
 /// `Newer`, holds any unknown string, so that the CLI can show values from a node of a newer
-/// release.
+/// release. `else Name` after the enum gives that variant another name.
 #[macro_export]
 macro_rules! api_enum {
+    ($(#[$attribute:meta])* pub enum $name:ident $variants:tt) => {
+        $crate::api_enum! {
+            $(#[$attribute])*
+            pub enum $name $variants
+            /// The API string of a value that was added in a newer release.
+            else Newer
+        }
+    };
     (
         $(#[$attribute:meta])*
         pub enum $name:ident {
             $($(#[$variant_attribute:meta])* $variant:ident = $text:literal,)+
         }
+        $(#[$other_attribute:meta])*
+        else $other:ident
     ) => {
         $(#[$attribute])*
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum $name {
             $($(#[$variant_attribute])* $variant,)+
-            /// The API string of a value that was added in a newer release.
-            Newer(String),
+            $(#[$other_attribute])*
+            $other(String),
         }
 
         impl $name {
@@ -24,14 +34,14 @@ macro_rules! api_enum {
             pub fn name(&self) -> &str {
                 match self {
                     $(Self::$variant => $text,)+
-                    Self::Newer(name) => name,
+                    Self::$other(name) => name,
                 }
             }
 
             pub fn from_name(name: &str) -> Self {
                 match name {
                     $($text => Self::$variant,)+
-                    _ => Self::Newer(name.to_owned()),
+                    _ => Self::$other(name.to_owned()),
                 }
             }
         }

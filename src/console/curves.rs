@@ -14,7 +14,7 @@ use ringfort_diagnostics::history::series::Range;
 use ringfort_diagnostics::history::trends::snapshot::Snapshot;
 use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::traffic::{Period, format_duration};
-use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, Series, SeriesKind, WAITING};
+use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, Series, SeriesKind, SeriesResult};
 
 const CHART_POINTS: u64 = 90;
 const SPARKLINE_POINTS: u64 = 30;
@@ -220,7 +220,7 @@ impl ChartBuilder {
         (kind, name): (SeriesKind, &str),
         title: &'static str,
     ) -> Charts {
-        let backlog_line = |label: &str, class, result: &str| {
+        let backlog_line = |label: &str, class, result: SeriesResult| {
             let (ages_s, values) = self.gauge_history(&|series| {
                 series.kind == kind && series.object == name && series.result == result
             });
@@ -233,9 +233,9 @@ impl ChartBuilder {
                 },
             )
         };
-        let (ages_s, waiting_line) = backlog_line("Ready", "c1", WAITING);
-        let delayed_line =
-            (kind == SeriesKind::Queue).then(|| backlog_line("Delayed", "c2", "delayed").1);
+        let (ages_s, waiting_line) = backlog_line("Ready", "c1", SeriesResult::Waiting);
+        let delayed_line = (kind == SeriesKind::Queue)
+            .then(|| backlog_line("Delayed", "c2", SeriesResult::Delayed).1);
 
         charts.charts.pop();
         charts.charts.push(self.draw(

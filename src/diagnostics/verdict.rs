@@ -16,6 +16,7 @@ use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::Alarm;
 use ringfort_observe::crash::Short;
 use ringfort_observe::outcomes::history::STEP_S;
+use ringfort_observe::outcomes::trends::ChangeKind;
 use ringfort_observe::outcomes::{Series, SeriesKind};
 use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_runtime::Runtime;
@@ -420,7 +421,10 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
     });
     // A change of the kind `floods` means that most requests get the same result, such as "not
     // found" or a conflict.
-    let is_only_misses_or_conflicts = view.changes.iter().all(|change| change.change == "floods");
+    let is_only_misses_or_conflicts = view
+        .changes
+        .iter()
+        .all(|change| change.change == ChangeKind::Floods);
     let (state, remark) = match impact {
         Some(Impact::WorkFails) if is_background_work => {
             (ClusterHealth::Degraded, "Background work fails.")

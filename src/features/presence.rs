@@ -30,7 +30,7 @@ use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 
-use ringfort_observe::outcomes::{Measure, PRESENT, Series, SeriesKind};
+use ringfort_observe::outcomes::{Measure, Series, SeriesKind, SeriesResult};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -364,7 +364,7 @@ impl Subsystem for Presence {
                 Series::new(
                     "devices",
                     (SeriesKind::Bucket, name),
-                    PRESENT,
+                    SeriesResult::Present,
                     Measure::ClusterLevel,
                 ),
                 id_count as u64,

@@ -36,7 +36,7 @@ use ringfort_base::id::{BucketId, NodeId, OpId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{checksum, rng};
 use ringfort_kv::Keys;
-use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, OK, SeriesKind};
+use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, SeriesKind, SeriesResult};
 use ringfort_proto::access::fleet::AccessTarget;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::bucket::Kind;
@@ -396,7 +396,11 @@ impl Queues {
         self.record_outcome(
             &queue,
             NEW_JOBS,
-            if reply.is_a_change() { OK } else { "duplicate" },
+            if reply.is_a_change() {
+                SeriesResult::Ok
+            } else {
+                SeriesResult::Duplicate
+            },
             1,
         );
 
@@ -484,7 +488,11 @@ impl Queues {
         self.record_outcome(
             queue,
             JOB_ATTEMPTS,
-            if is_failure { "failed" } else { OK },
+            if is_failure {
+                SeriesResult::Failed
+            } else {
+                SeriesResult::Ok
+            },
             (ends_attempt && reply.is_a_change()).into(),
         );
         Ok(reply)
@@ -505,7 +513,7 @@ impl Queues {
         &self,
         queue: &Queue,
         activity: &'static str,
-        result: &'static str,
+        result: SeriesResult,
         count: u64,
     ) {
         self.outcome_metrics.add(

@@ -24,7 +24,7 @@ use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time::MonotonicTime;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::WriteOptions;
-use ringfort_observe::outcomes::SeriesKind;
+use ringfort_observe::outcomes::{SeriesKind, SeriesResult};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
@@ -318,7 +318,11 @@ impl Registers {
                     &Outcome::new(
                         "granted ids",
                         (SeriesKind::Register, register_name),
-                        if is_takeover { "taken_over" } else { "free" },
+                        if is_takeover {
+                            SeriesResult::TakenOver
+                        } else {
+                            SeriesResult::Free
+                        },
                     ),
                     1,
                 );

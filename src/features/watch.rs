@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use ringfort_base::id::BucketId;
 use ringfort_base::time::MonotonicTime;
 use ringfort_kv::Keys;
-use ringfort_observe::outcomes::{Measure, PRESENT, Series, SeriesKind};
+use ringfort_observe::outcomes::{Measure, Series, SeriesKind, SeriesResult};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Object;
@@ -201,7 +201,7 @@ impl Subsystem for Watches {
                 Series::new(
                     "watchers",
                     (SeriesKind::Bucket, name),
-                    PRESENT,
+                    SeriesResult::Present,
                     Measure::Level,
                 ),
                 client_count as u64,

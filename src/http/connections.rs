@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use ringfort_observe::outcomes::SeriesKind;
+use ringfort_observe::outcomes::{SeriesKind, SeriesResult};
 use ringfort_runtime::connections::ConnectionLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -129,7 +129,7 @@ impl ConnectionTable {
         }))
     }
 
-    fn record_outcome(&self, activity: &'static str, result: &'static str, detail: &str) {
+    fn record_outcome(&self, activity: &'static str, result: SeriesResult, detail: &str) {
         if let Some(metrics) = &self.0.metrics {
             metrics.add(
                 &Outcome {
@@ -163,7 +163,7 @@ impl ConnectionTable {
             .insert(id, Arc::clone(&connection));
         drop(open_connections);
 
-        self.record_outcome("connections", "opened", "");
+        self.record_outcome("connections", SeriesResult::Opened, "");
         Some(ConnectionSlot {
             table: self.clone(),
             source,
@@ -191,7 +191,11 @@ impl ConnectionTable {
             .filter_map(|(id, connection)| Some((connection.idle_since()?, *id)))
             .min()?;
         source_connections.remove(&longest_idle_id)?.evict();
-        self.record_outcome("idle connections", "no_room", "(`connections_per_address`)");
+        self.record_outcome(
+            "idle connections",
+            SeriesResult::Evicted,
+            "(`connections_per_address`)",
+        );
         Some(())
     }
 
@@ -246,7 +250,11 @@ impl ConnectionTable {
                 .and_then(|source_connections| source_connections.remove(&id))
             {
                 connection.evict();
-                self.record_outcome("idle connections", "no_room", "(`connections_max`)");
+                self.record_outcome(
+                    "idle connections",
+                    SeriesResult::Evicted,
+                    "(`connections_max`)",
+                );
             }
         }
     }
@@ -285,7 +293,11 @@ impl ConnectionTable {
 
         for (_, connection) in stalled.into_iter().take(STALLED_EVICTION_BATCH) {
             connection.evict();
-            self.record_outcome("stalled connections", "no_room", "(memory for answers)");
+            self.record_outcome(
+                "stalled connections",
+                SeriesResult::Evicted,
+                "(memory for answers)",
+            );
         }
     }
 

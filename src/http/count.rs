@@ -33,8 +33,7 @@ use ringfort_base::time::WallTime;
 use ringfort_features::fleets;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
-    APP_CALLS, CLIENT_DISCONNECTED, EMPTY, NOTHING_NEW, OBJECT_CALLS, OK, READS, Series,
-    SeriesKind, TASK_POLLS, VISITOR_REFUSED,
+    APP_CALLS, OBJECT_CALLS, READS, Series, SeriesKind, SeriesResult, TASK_POLLS,
 };
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::documents::routes;
@@ -50,7 +49,7 @@ pub struct OutcomeOverride {
     /// Overrides the route's activity label, such as "reads".
     pub activity: Option<&'static str>,
     /// Overrides the result that the status implies.
-    pub result: Option<&'static str>,
+    pub result: Option<SeriesResult>,
     /// An extra label of the series. It must never come from the request, or clients could create
     /// any number of series.
     pub detail: String,
@@ -92,7 +91,7 @@ struct RequestSummary {
 }
 
 impl Activity {
-    fn outcome<'r>(&self, summary: &'r RequestSummary, result: &'static str) -> Outcome<'r> {
+    fn outcome<'r>(&self, summary: &'r RequestSummary, result: SeriesResult) -> Outcome<'r> {
         let resource_name = match self
             .resource_name_offset
             .and_then(|offset| summary.uri.path().get(offset..))
@@ -128,7 +127,7 @@ impl OutcomeOverride {
     pub fn empty_if(is_empty: bool) -> Option<Extension<Self>> {
         is_empty.then(|| {
             Extension(Self {
-                result: Some(EMPTY),
+                result: Some(SeriesResult::Empty),
                 ..Self::default()
             })
         })
@@ -138,7 +137,7 @@ impl OutcomeOverride {
     pub fn nothing_new_if(is_empty: bool) -> Option<Extension<Self>> {
         is_empty.then(|| {
             Extension(Self {
-                result: Some(NOTHING_NEW),
+                result: Some(SeriesResult::NothingNew),
                 ..Self::default()
             })
         })
@@ -184,7 +183,11 @@ pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str
             &Outcome {
                 token_name: &caller.name,
                 detail,
-                ..Outcome::new("requests", (SeriesKind::None, ""), code)
+                ..Outcome::new(
+                    "requests",
+                    (SeriesKind::None, ""),
+                    SeriesResult::from_name(code),
+                )
             },
             1,
         );
@@ -214,7 +217,7 @@ fn without_unknown_resource<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'
     };
     Outcome {
         resource_name: if resource_exists { name } else { "" },
-        ..*outcome
+        ..outcome.clone()
     }
 }
 
@@ -341,7 +344,7 @@ impl<'r> RequestTracker<'r> {
     ) {
         let node = self.node;
         let status = response.status();
-        let mut outcome = activity.outcome(summary, OK);
+        let mut outcome = activity.outcome(summary, SeriesResult::Ok);
         if activity.path_ends_with_key
             && extremes::is_sampled(latency.subsec_nanos().into())
             && status.as_u16() != 401
@@ -356,10 +359,10 @@ impl<'r> RequestTracker<'r> {
             // then cannot make the cluster appear unhealthy.
             if self.is_from_visitor && response.extensions().get::<ProblemSummary>().is_some() {
                 outcome.result = match status.as_u16() {
-                    400 | 413..=416 | 422 | 429 if self.is_from_app => VISITOR_REFUSED,
+                    400 | 413..=416 | 422 | 429 if self.is_from_app => SeriesResult::VisitorRefused,
                     _ if self.is_from_app => outcome.result,
-                    429 => "too_many_requests",
-                    400 | 405..=412 | 414..500 => "bad_request",
+                    429 => SeriesResult::TooManyRequests,
+                    400 | 405..=412 | 414..500 => SeriesResult::BadRequest,
                     _ => outcome.result,
                 };
             }
@@ -372,7 +375,7 @@ impl<'r> RequestTracker<'r> {
                 && matches!(token_state, TokenState::None | TokenState::Unknown)
             {
                 return node.request_outcomes.add(
-                    &Outcome::new("requests", (SeriesKind::None, ""), "no_token"),
+                    &Outcome::new("requests", (SeriesKind::None, ""), SeriesResult::NoToken),
                     1,
                 );
             }
@@ -421,18 +424,18 @@ impl<'r> RequestTracker<'r> {
                 if self.is_long_poll
                     && ![APP_CALLS, OBJECT_CALLS, CACHE_LOOKUPS].contains(&outcome.activity) =>
             {
-                NOTHING_NEW
+                SeriesResult::NothingNew
             }
-            (Some(problem), _) => problem.code,
-            (None, 204) if outcome.activity == TASK_POLLS => NOTHING_NEW,
-            (None, 300) if outcome.activity != APP_CALLS => "siblings",
-            (None, 304) => "not_modified",
-            (None, 300..400) => "redirected",
+            (Some(problem), _) => SeriesResult::from_name(problem.code),
+            (None, 204) if outcome.activity == TASK_POLLS => SeriesResult::NothingNew,
+            (None, 300) if outcome.activity != APP_CALLS => SeriesResult::Siblings,
+            (None, 304) => SeriesResult::NotModified,
+            (None, 300..400) => SeriesResult::Redirected,
             (None, 400..) => {
                 outcome.detail = status.as_str();
-                "status"
+                SeriesResult::Status
             }
-            (None, _) => OK,
+            (None, _) => SeriesResult::Ok,
         };
         self.label_long_poll(outcome);
         if let Some(OutcomeOverride {
@@ -442,7 +445,9 @@ impl<'r> RequestTracker<'r> {
         }) = response.extensions().get()
         {
             outcome.activity = activity.unwrap_or(outcome.activity);
-            outcome.result = result.unwrap_or(outcome.result);
+            if let Some(result) = result {
+                outcome.result = result.clone();
+            }
             outcome.detail = detail;
         }
     }
@@ -463,17 +468,10 @@ impl<'r> RequestTracker<'r> {
         let to_micros =
             |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let is_same_series = |series: &Series| {
-            [
-                &series.activity,
-                &series.object,
-                &series.token,
-                &series.result,
-            ] == [
-                outcome.activity,
-                outcome.resource_name,
-                outcome.token_name,
-                outcome.result,
-            ]
+            series.activity == outcome.activity
+                && series.object == outcome.resource_name
+                && series.token == outcome.token_name
+                && series.result == outcome.result
         };
 
         let admission_us = to_micros(self.slot_wait.min(latency));
@@ -509,7 +507,10 @@ impl Drop for RequestTracker<'_> {
             return;
         };
         if std::thread::panicking() {
-            return record_outcome(self.node, &activity.outcome(summary, "internal"));
+            return record_outcome(
+                self.node,
+                &activity.outcome(summary, SeriesResult::Internal),
+            );
         }
 
         // The client has disconnected. Label the outcome with the elapsed time. Each range ends
@@ -523,7 +524,7 @@ impl Drop for RequestTracker<'_> {
         };
         let mut outcome = Outcome {
             detail,
-            ..activity.outcome(summary, CLIENT_DISCONNECTED)
+            ..activity.outcome(summary, SeriesResult::ClientDisconnected)
         };
         self.label_long_poll(&mut outcome);
 

@@ -23,8 +23,8 @@ use ringfort_apps::manifest::web::{RESERVED_PREFIX, is_handler_path, normalize};
 use ringfort_apps::pages::{Pages, Target};
 use ringfort_features::fleets;
 use ringfort_node::Node;
-use ringfort_observe::outcomes::APP_CALLS;
 use ringfort_observe::outcomes::SeriesKind;
+use ringfort_observe::outcomes::{APP_CALLS, SeriesResult};
 use ringfort_proto::resource::{USERS_LABEL, VISITORS_LABEL};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcome;
@@ -94,7 +94,11 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
         node.request_outcomes.add(
             &Outcome {
                 token_name: caller_label,
-                ..Outcome::new(APP_CALLS, (SeriesKind::None, ""), problem.code)
+                ..Outcome::new(
+                    APP_CALLS,
+                    (SeriesKind::None, ""),
+                    SeriesResult::from_name(problem.code),
+                )
             },
             1,
         );

@@ -9,6 +9,7 @@ pub mod dependencies;
 pub mod faults;
 pub mod history;
 mod kind;
+mod result;
 mod shift;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use kind::SeriesKind;
+pub use result::SeriesResult;
 use ringfort_proto::resource::{CallerLabel, Resource, VISITORS_LABEL};
 
 // The values of `Series::activity` that the analysis treats specially. They are stored in histories
@@ -44,23 +46,9 @@ pub const TASK_POLLS: &str = "requests for a run";
 /// The name of the HTTP request handler that the deployed JavaScript app exports.
 pub const HTTP_HANDLER_EXPORT: &str = "fetch";
 
-pub const OK: &str = "ok";
-/// The `result` of a list or a query that returned no rows.
-pub const EMPTY: &str = "empty";
-/// The `result` if a client polled for work or waited for a change, and received nothing.
-pub const NOTHING_NEW: &str = "nothing_new";
-/// The `result` if the client closed its connection before the end of the response.
-pub const CLIENT_DISCONNECTED: &str = "broke_off";
-/// The `result` if the app refused a visitor (a caller who is not signed in) for bad input or an
-/// exceeded limit. Anybody can cause this result, so it is never reported as a trend or fault.
-pub const VISITOR_REFUSED: &str = "visitor_refused";
 /// The `detail` of a call to an external server if the server has no allowed address. Either no
 /// address is configured, or the setting `may_call` forbids the configured address.
 pub const NO_ADDRESS: &str = "no_address";
-/// The `result` of a gauge for which a fall is a problem, such as the number of online devices.
-pub const PRESENT: &str = "present";
-/// The `result` of a gauge for which a rise is a problem, such as the number of waiting jobs.
-pub const WAITING: &str = "waiting";
 
 /// Whether a series is a counter or a gauge. Histories store the variant's index, so only append
 /// variants.
@@ -94,7 +82,8 @@ pub struct Series {
     /// The caller: a token's name, `fleet:NAME`, `app:NAME`, `web:users` or `web:visitors`.
     pub token: String,
     /// `ok`, an error code, or another word such as `empty`.
-    pub result: String,
+    #[schemars(with = "String")]
+    pub result: SeriesResult,
     /// Refines the result, for example with the target of a redirect.
     pub detail: String,
     pub measure: Measure,
@@ -123,14 +112,13 @@ impl Series {
     pub fn new(
         activity: &str,
         (kind, object): (SeriesKind, &str),
-        result: &str,
+        result: SeriesResult,
         measure: Measure,
     ) -> Self {
-        let [activity, object, result] = [activity, object, result].map(str::to_owned);
         Self {
-            activity,
+            activity: activity.to_owned(),
             kind,
-            object,
+            object: object.to_owned(),
             result,
             measure,
             ..Self::default()
@@ -143,7 +131,7 @@ impl Series {
         Self::new(
             "other outcomes",
             (SeriesKind::None, ""),
-            "uncounted",
+            SeriesResult::Uncounted,
             Measure::Count,
         )
     }
@@ -151,64 +139,75 @@ impl Series {
     /// Returns the result's category, and a verb phrase that describes the result. The phrase is
     /// `None` for an API error code.
     fn category_and_phrase(&self) -> (ResultCategory, Option<&'static str>) {
-        let (category, phrase) = match self.result.as_str() {
+        let (category, phrase) = match self.result {
             // `OTHER_REQUESTS` includes polling by tools and by standby instances of client
             // programs. Such polling has an arbitrary rate, so a change in the rate is meaningless.
-            OK if self.activity == OTHER_REQUESTS => (ResultCategory::Ignored, "succeed"),
-            // Ignore the series of the app's HTTP handler, because the `APP_CALLS` series count the
-            // same requests and also name the caller.
-            OK if self.kind == SeriesKind::Export && self.object == HTTP_HANDLER_EXPORT => {
+            SeriesResult::Ok if self.activity == OTHER_REQUESTS => {
                 (ResultCategory::Ignored, "succeed")
             }
-            NOTHING_NEW if self.kind == SeriesKind::Task => {
+            // Ignore the series of the app's HTTP handler, because the `APP_CALLS` series count the
+            // same requests and also name the caller.
+            SeriesResult::Ok
+                if self.kind == SeriesKind::Export && self.object == HTTP_HANDLER_EXPORT =>
+            {
+                (ResultCategory::Ignored, "succeed")
+            }
+            SeriesResult::NothingNew if self.kind == SeriesKind::Task => {
                 (ResultCategory::Ignored, "find nothing new")
             }
-            OK if self.activity == PRESENCE_DELETES => (ResultCategory::Load, "succeed"),
-            OK => (ResultCategory::Succeeded, "succeed"),
-            "not_modified" => (ResultCategory::Succeeded, "send a current ETag (304)"),
-            "redirected" => (ResultCategory::Succeeded, "get redirected"),
-            "stored" => (ResultCategory::Succeeded, "are new or changed"),
-            PRESENT => (ResultCategory::Present, "are present"),
-            WAITING => (ResultCategory::Backlog, "wait"),
-            "delayed" => (ResultCategory::Load, "are delayed"),
-            "removed" => (ResultCategory::Load, "are removed"),
-            "opened" => (ResultCategory::Load, "are opened"),
-            "open" => (ResultCategory::Load, "are open"),
-            NOTHING_NEW => (ResultCategory::Load, "find nothing new"),
-            "uncounted" => (ResultCategory::Ignored, "find no room in the table"),
-            "no_token" => (ResultCategory::Ignored, "have no token of this cluster"),
-            VISITOR_REFUSED => (
+            SeriesResult::Ok if self.activity == PRESENCE_DELETES => {
+                (ResultCategory::Load, "succeed")
+            }
+            SeriesResult::Ok => (ResultCategory::Succeeded, "succeed"),
+            SeriesResult::NotModified => (ResultCategory::Succeeded, "send a current ETag (304)"),
+            SeriesResult::Redirected => (ResultCategory::Succeeded, "get redirected"),
+            SeriesResult::Stored => (ResultCategory::Succeeded, "are new or changed"),
+            SeriesResult::Present => (ResultCategory::Present, "are present"),
+            SeriesResult::Waiting => (ResultCategory::Backlog, "wait"),
+            SeriesResult::Delayed => (ResultCategory::Load, "are delayed"),
+            SeriesResult::Removed => (ResultCategory::Load, "are removed"),
+            SeriesResult::Opened => (ResultCategory::Load, "are opened"),
+            SeriesResult::Open => (ResultCategory::Load, "are open"),
+            SeriesResult::NothingNew => (ResultCategory::Load, "find nothing new"),
+            SeriesResult::Uncounted => (ResultCategory::Ignored, "find no room in the table"),
+            SeriesResult::NoToken => (ResultCategory::Ignored, "have no token of this cluster"),
+            SeriesResult::VisitorRefused => (
                 ResultCategory::Ignored,
                 "are refused for a visitor's input or limits",
             ),
-            "first" => (ResultCategory::Ignored, "are first tries"),
-            "free" => (ResultCategory::Load, "were free"),
-            "unchanged" => (ResultCategory::Ignored, "are unchanged"),
-            "no_such_key" => (ResultCategory::NotFound, "find no such key"),
-            EMPTY => (ResultCategory::NotFound, "come back empty"),
-            "cache_miss" => (ResultCategory::NotFound, "find no cached result"),
-            "no_version" => (ResultCategory::NotFound, "find no version in force"),
-            "not_present" | "no_state" | "held" | "still_computing" => {
+            SeriesResult::FirstAttempt => (ResultCategory::Ignored, "are first tries"),
+            SeriesResult::Free => (ResultCategory::Load, "were free"),
+            SeriesResult::Unchanged => (ResultCategory::Ignored, "are unchanged"),
+            SeriesResult::NoSuchKey => (ResultCategory::NotFound, "find no such key"),
+            SeriesResult::Empty => (ResultCategory::NotFound, "come back empty"),
+            SeriesResult::CacheMiss => (ResultCategory::NotFound, "find no cached result"),
+            SeriesResult::NoVersion => (ResultCategory::NotFound, "find no version in force"),
+            SeriesResult::NotPresent
+            | SeriesResult::NoState
+            | SeriesResult::Held
+            | SeriesResult::StillComputing => {
                 return (ResultCategory::NotFound, None);
             }
-            "condition_failed" => (ResultCategory::Failed, "fail their condition (412)"),
-            "siblings" => (ResultCategory::Failed, "find conflicting values (300)"),
-            CLIENT_DISCONNECTED => (
+            SeriesResult::ConditionFailed => (ResultCategory::Failed, "fail their condition (412)"),
+            SeriesResult::Siblings => (ResultCategory::Failed, "find conflicting values (300)"),
+            SeriesResult::ClientDisconnected => (
                 ResultCategory::Failed,
                 "get broken off by the client or a proxy",
             ),
-            "no_room" => (ResultCategory::Failed, "get closed for lack of room"),
-            "failed" => (ResultCategory::Failed, "fail"),
-            "status" if self.detail == "404" => (ResultCategory::NotFound, "get the status"),
-            "status" => (ResultCategory::Failed, "get the status"),
-            "unfinished" => (ResultCategory::Failed, "end before their last byte"),
-            "rejected" => (ResultCategory::Failed, "get rejected"),
-            "repeated" => (ResultCategory::Failed, "are retries"),
-            "duplicate" => (
+            SeriesResult::Evicted => (ResultCategory::Failed, "get closed for lack of room"),
+            SeriesResult::Failed => (ResultCategory::Failed, "fail"),
+            SeriesResult::Status if self.detail == "404" => {
+                (ResultCategory::NotFound, "get the status")
+            }
+            SeriesResult::Status => (ResultCategory::Failed, "get the status"),
+            SeriesResult::Unfinished => (ResultCategory::Failed, "end before their last byte"),
+            SeriesResult::Rejected => (ResultCategory::Failed, "get rejected"),
+            SeriesResult::Retry => (ResultCategory::Failed, "are retries"),
+            SeriesResult::Duplicate => (
                 ResultCategory::NotFound,
                 "are dropped as duplicates of an idempotency key",
             ),
-            "taken_over" => (ResultCategory::Failed, "are taken from a silent holder"),
+            SeriesResult::TakenOver => (ResultCategory::Failed, "are taken from a silent holder"),
             _ => return (ResultCategory::Failed, None),
         };
         (category, Some(phrase))
@@ -248,7 +247,7 @@ impl Series {
     /// Whether the series counts requests from devices or external programs. Successful batches are
     /// excluded, because their operations are counted separately.
     pub fn is_client_request(&self) -> bool {
-        let is_successful_batch = self.activity == "batches" && self.result == OK;
+        let is_successful_batch = self.activity == "batches" && self.result == SeriesResult::Ok;
         !self.token.is_empty() && !self.is_sent_by_app() && !is_successful_batch
     }
 
@@ -271,27 +270,30 @@ impl Series {
     /// routine, such as a failed precondition, a missing key, or a 4xx response from the app. A
     /// change in the rate of such a result can still be reported as a trend.
     pub fn is_failure(&self) -> bool {
-        match self.result.as_str() {
+        match self.result {
             // A visitor (a caller who is not signed in) can be anybody, so a visitor's bad requests
             // do not indicate a fault.
             _ if self.token == VISITORS_LABEL
-                && (self.is_client_error() || self.result == CLIENT_DISCONNECTED) =>
+                && (self.is_client_error() || self.result == SeriesResult::ClientDisconnected) =>
             {
                 false
             }
-            "failed" => true,
+            SeriesResult::Failed => true,
             // A source (a data import) may routinely reject some rows of each file. Only rejections
             // by a sink (a receiver of changes) count as failures.
-            "rejected" => self.kind == SeriesKind::Sink,
-            "status" if self.detail.starts_with('5') => true,
-            "status" => {
+            SeriesResult::Rejected => self.kind == SeriesKind::Sink,
+            SeriesResult::Status if self.detail.starts_with('5') => true,
+            SeriesResult::Status => {
                 self.kind == SeriesKind::Server
                     && ["401", "403", "407", "408", "429"].contains(&self.detail.as_str())
             }
-            CLIENT_DISCONNECTED => {
+            SeriesResult::ClientDisconnected => {
                 [APP_CALLS, OBJECT_CALLS, READS, WRITES].contains(&self.activity.as_str())
             }
-            "too_low" | "too_high" | "sources_changed" | "device_blocked" => false,
+            SeriesResult::TooLow
+            | SeriesResult::TooHigh
+            | SeriesResult::SourcesChanged
+            | SeriesResult::DeviceBlocked => false,
             _ => self.is_error_code() && self.result_category() == ResultCategory::Failed,
         }
     }
@@ -299,41 +301,13 @@ impl Series {
     /// Whether the series counts client requests that are invalid, or that exceed the client's
     /// permissions or limits.
     pub fn is_client_error(&self) -> bool {
-        self.has_client_error_code() && self.is_client_request()
+        self.result.is_client_error() && self.is_client_request()
     }
 
     /// Whether the series counts invalid requests from operators, such as mistyped commands. A
     /// series of operator requests has an empty `token`.
     pub fn is_operator_error(&self) -> bool {
-        self.has_client_error_code() && self.is_error_code() && self.token.is_empty()
-    }
-
-    fn has_client_error_code(&self) -> bool {
-        const PREFIXES: [&str; 3] = ["bad_", "no_such_", "too_many_"];
-        const CODES: [&str; 5] = [
-            "unauthorized",
-            "forbidden",
-            "not_found",
-            "too_large",
-            "too_deep",
-        ];
-
-        let code = self.result.as_str();
-        PREFIXES.iter().any(|prefix| code.starts_with(prefix))
-            || code.ends_with("_used_up")
-            || CODES.contains(&code)
-    }
-
-    /// Whether the result is caused by unavailable machines, rather than by a user's configuration
-    /// or data.
-    pub fn is_outage(&self) -> bool {
-        [
-            "no_quorum",
-            "no_contact",
-            "outcome_unknown",
-            "object_unavailable",
-        ]
-        .contains(&self.result.as_str())
+        self.result.is_client_error() && self.is_error_code() && self.token.is_empty()
     }
 
     /// Whether the result is an error code of the API, such as `no_quorum`.
@@ -377,7 +351,7 @@ impl Series {
 
     /// Describes the series: its [`Self::subject`], followed by the result.
     pub fn describe(&self) -> String {
-        if self.result == OK {
+        if self.result == SeriesResult::Ok {
             return format!("Successful {} {}", self.lowercase_subject(), self.detail)
                 .trim_end()
                 .to_owned();

@@ -13,10 +13,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use extremes::RequestExtremes;
 use ringfort_base::rng;
 use ringfort_observe::outcomes::history::SERIES_MAX;
-use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
+use ringfort_observe::outcomes::{Measure, Series, SeriesKind, SeriesResult};
 
 /// One event to count: the labels of its [`Series`] in borrowed form, and its duration.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Outcome<'t> {
     /// What is counted, such as `reads`.
     pub activity: &'static str,
@@ -26,8 +26,7 @@ pub struct Outcome<'t> {
     pub resource_name: &'t str,
     /// The name of the caller's token.
     pub token_name: &'t str,
-    /// How the event ended, such as an error code.
-    pub result: &'static str,
+    pub result: SeriesResult,
     pub detail: &'t str,
     /// Zero if the outcome has no duration.
     pub duration: Duration,
@@ -59,7 +58,7 @@ impl<'t> Outcome<'t> {
     pub fn new(
         activity: &'static str,
         (resource_kind, resource_name): (SeriesKind, &'t str),
-        result: &'static str,
+        result: SeriesResult,
     ) -> Self {
         Self {
             activity,
@@ -76,7 +75,7 @@ impl<'t> Outcome<'t> {
         let series = Series::new(
             self.activity,
             (self.resource_kind, self.resource_name),
-            self.result,
+            self.result.clone(),
             Measure::Count,
         );
         Series {
@@ -86,13 +85,12 @@ impl<'t> Outcome<'t> {
         }
     }
 
-    /// Hashes the labels. For speed, `activity` and `result` are hashed by address. Equal strings
-    /// at different addresses thus produce two rows for one series. The diagnostics subsystem adds
-    /// such rows up when it collects them.
+    /// Hashes the labels. For speed, `activity` is hashed by address. Equal strings at different
+    /// addresses thus produce two rows for one series. The diagnostics subsystem adds such rows up
+    /// when it collects them.
     fn hash(&self, seed: u64) -> u64 {
-        let seed = seed
-            ^ self.activity.as_ptr().addr() as u64
-            ^ (self.result.as_ptr().addr() as u64).rotate_left(32);
+        let seed = seed ^ self.activity.as_ptr().addr() as u64;
+        let seed = xxh3_64_with_seed(self.result.name().as_bytes(), seed);
         let hash = xxh3_64_with_seed(
             self.token_name.as_bytes(),
             xxh3_64_with_seed(self.resource_name.as_bytes(), seed),

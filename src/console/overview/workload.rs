@@ -9,7 +9,7 @@ use crate::curves::{
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
     APP_CALLS, DELETES, HTTP_HANDLER_EXPORT, METHOD_CALLS, OBJECT_CALLS, READS, Series, SeriesKind,
-    WAITING, WRITES,
+    SeriesResult, WRITES,
 };
 
 const MINUTE_S: u64 = 60;
@@ -108,7 +108,7 @@ impl Workload {
                 )
             });
 
-        let format_gauge = |kind: SeriesKind, result: &str| {
+        let format_gauge = |kind: SeriesKind, result: SeriesResult| {
             let count = chart_builder
                 .latest_gauge(&|series| series.kind == kind && series.result == result);
             count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.format_value(count))
@@ -121,10 +121,11 @@ impl Workload {
             ),
             uncounted_machines: chart_builder.unanswered_machines().join(", "),
             app,
-            waiting_jobs: format_gauge(SeriesKind::Queue, WAITING),
-            delayed_jobs: format_gauge(SeriesKind::Queue, "delayed"),
-            waiting_changes: format_gauge(SeriesKind::Sink, WAITING),
-            backlog: chart_builder.gauge_sparkline(&|series| series.result == WAITING),
+            waiting_jobs: format_gauge(SeriesKind::Queue, SeriesResult::Waiting),
+            delayed_jobs: format_gauge(SeriesKind::Queue, SeriesResult::Delayed),
+            waiting_changes: format_gauge(SeriesKind::Sink, SeriesResult::Waiting),
+            backlog: chart_builder
+                .gauge_sparkline(&|series| series.result == SeriesResult::Waiting),
             traffic_by_kind: TrafficTable {
                 id: "operations",
                 title: "Work by kind",

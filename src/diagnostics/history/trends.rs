@@ -23,7 +23,7 @@ use crate::timeline::Timeline;
 use ringfort_base::sort;
 use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::outcomes::history::{HISTORY_PARTS, History, STEP_S};
-use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
+use ringfort_observe::outcomes::{Measure, Series, SeriesKind, SeriesResult};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
@@ -249,7 +249,7 @@ impl Worker<StepState> for Trends {
             Series::new(
                 "connections",
                 (SeriesKind::None, ""),
-                "open",
+                SeriesResult::Open,
                 Measure::Level,
             ),
             self.permits.active_connections() as u64,

@@ -20,9 +20,8 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_observe::outcomes::SeriesKind;
 use ringfort_observe::outcomes::dependencies::Dependencies;
-use ringfort_observe::outcomes::{Measure, Series, WAITING};
+use ringfort_observe::outcomes::{Measure, Series, SeriesKind, SeriesResult};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::merkle::LeafSet;
 use ringfort_proto::cluster::time::ClusterTime;
@@ -397,7 +396,11 @@ impl Queues {
 impl Subsystem for Queues {
     fn monitored_counts(&self) -> Vec<(Series, u64)> {
         let series_of_queue = |(name, counts): (&String, &JobCounts)| {
-            [(WAITING, counts.ready), ("delayed", counts.delayed)].map(|(result, count)| {
+            [
+                (SeriesResult::Waiting, counts.ready),
+                (SeriesResult::Delayed, counts.delayed),
+            ]
+            .map(|(result, count)| {
                 (
                     Series::new(
                         "jobs",

@@ -21,6 +21,7 @@ use super::view::JobView;
 use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
+use ringfort_observe::outcomes::SeriesResult;
 use ringfort_proto::due;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
@@ -586,9 +587,9 @@ impl Queues {
                     queue,
                     "starts of jobs",
                     if leased_job.attempt_number > 1 {
-                        "repeated"
+                        SeriesResult::Retry
                     } else {
-                        "first"
+                        SeriesResult::FirstAttempt
                     },
                     1,
                 );

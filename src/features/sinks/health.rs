@@ -13,8 +13,7 @@ use super::{SinkService, feeds_of, user_sinks};
 use ringfort_base::id::NodeId;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_observe::outcomes::SeriesKind;
-use ringfort_observe::outcomes::{Measure, Series, WAITING};
+use ringfort_observe::outcomes::{Measure, Series, SeriesKind, SeriesResult};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::change_log::entry::HOUR_MS;
 use ringfort_proto::change_log::request::{NodeSinkStatus, SinkBacklog, SinkRequest, SinkResponse};
@@ -285,7 +284,7 @@ impl Subsystem for SinkService {
                 Series::new(
                     "changes",
                     (SeriesKind::Sink, &backlog.sink),
-                    WAITING,
+                    SeriesResult::Waiting,
                     Measure::Level,
                 ),
                 backlog.waiting_count,

@@ -18,8 +18,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::sort;
 use ringfort_base::time::{self, MonotonicTime, WallTime};
-use ringfort_observe::outcomes::OK;
-use ringfort_observe::outcomes::SeriesKind;
+use ringfort_observe::outcomes::{SeriesKind, SeriesResult};
 use ringfort_proto::change_log::backlog::FeedEntry;
 use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::EntryId;
@@ -578,7 +577,7 @@ impl SinkService {
                     &outcomes::Outcome::new(
                         "deliveries",
                         (SeriesKind::Sink, name),
-                        rejection.map_or(OK, |_| "rejected"),
+                        rejection.map_or(SeriesResult::Ok, |_| SeriesResult::Rejected),
                     ),
                     1,
                 );

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::Either;
 use hyper::{Method, header};
 use ring::hmac;
-use ringfort_observe::outcomes::SeriesKind;
+use ringfort_observe::outcomes::{SeriesKind, SeriesResult};
 use ringfort_proto::app::export_name_of;
 use serde_json::value::RawValue;
 use tokio::task::JoinHandle;
@@ -474,7 +474,7 @@ impl Sender {
                 &outcomes::Outcome::new(
                     "deliveries",
                     (SeriesKind::Sink, &self.sink_name),
-                    "failed",
+                    SeriesResult::Failed,
                 ),
                 1,
             );

@@ -15,7 +15,7 @@ use ringfort_base::limits::{TASK_POLL_INTERVAL, TASK_RETRY_AFTER_MAX};
 use ringfort_base::{compressed, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::row_write::ExistingValuePolicy;
-use ringfort_observe::outcomes::SeriesKind;
+use ringfort_observe::outcomes::{SeriesKind, SeriesResult};
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::level::FormatLevel;
@@ -229,10 +229,10 @@ impl Sources {
         );
 
         for (result, count) in [
-            ("stored", counts.added + counts.changed),
-            ("removed", counts.removed),
-            ("unchanged", counts.unchanged),
-            ("rejected", counts.rejected),
+            (SeriesResult::Stored, counts.added + counts.changed),
+            (SeriesResult::Removed, counts.removed),
+            (SeriesResult::Unchanged, counts.unchanged),
+            (SeriesResult::Rejected, counts.rejected),
         ] {
             self.outcome_metrics.add(
                 &outcomes::Outcome::new("rows", (SeriesKind::Source, name), result),

@@ -11,7 +11,7 @@ use http_body_util::BodyExt;
 use super::record_outcome;
 use crate::activity::DOWNLOADS;
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{OK, Series, SeriesKind};
+use ringfort_observe::outcomes::{Series, SeriesKind, SeriesResult};
 use ringfort_runtime::outcomes::Outcome;
 
 pub(super) struct DownloadTracker {
@@ -58,9 +58,9 @@ impl DownloadTracker {
 impl Drop for DownloadTracker {
     fn drop(&mut self) {
         let result = if self.unsent_bytes == 0 {
-            OK
+            SeriesResult::Ok
         } else {
-            "unfinished"
+            SeriesResult::Unfinished
         };
         let outcome = Outcome::new(DOWNLOADS, (SeriesKind::Bucket, &self.series.object), result);
         record_outcome(

@@ -12,11 +12,14 @@ mod tests;
 use std::collections::BTreeSet;
 
 use super::dependencies::Dependencies;
-use super::faults::{self, FAILS, Faults, SLOWED};
+use super::faults::{self, Faults};
 use super::history::STEP_S;
 use super::traffic::Traffic;
-use super::trends::{self, Trend};
-use super::{HTTP_HANDLER_EXPORT, JOB_ATTEMPTS, JOB_PUTS, JOB_TAKES, ResultCategory, SeriesKind};
+use super::trends::{self, ChangeKind, Trend};
+use super::{
+    HTTP_HANDLER_EXPORT, JOB_ATTEMPTS, JOB_PUTS, JOB_TAKES, ResultCategory, SeriesKind,
+    SeriesResult,
+};
 use ringfort_base::sort;
 use ringfort_proto::resource::{Resource, ResourceKind};
 
@@ -134,18 +137,19 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
     } = faults::find_faults(traffic);
     sort::by_key(&mut symptoms, |symptom| {
         (
-            symptom.change != FAILS,
+            symptom.change != ChangeKind::Fails,
             !symptom.series.is_client_request(),
             std::cmp::Reverse(symptom.age_s),
         )
     });
 
     // Drop the trends that have ended, and those that merely restate a fault. A trend restates a
-    // `FAILS` fault if it shows that the same calls fail more often or succeed less often.
+    // `Fails` fault if it shows that the same calls fail more often or succeed less often.
     let mut trends = trends::find_trends(&traffic.counts);
     trends.retain(|trend| {
         let has_fault = symptoms.iter().any(|symptom| {
-            symptom.change == FAILS && symptom.series.counts_same_calls_as(&trend.series)
+            symptom.change == ChangeKind::Fails
+                && symptom.series.counts_same_calls_as(&trend.series)
         });
         !(has_fault && (trend.series.is_failure() || trend.is_fall()) || has_ended(traffic, trend))
     });
@@ -162,7 +166,8 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
     });
 
     possible_faults.retain(|symptom| {
-        symptom.change == SLOWED || trends.iter().all(|trend| trend.series != symptom.series)
+        symptom.change == ChangeKind::Slowed
+            || trends.iter().all(|trend| trend.series != symptom.series)
     });
     symptoms.extend(trends);
 
@@ -219,7 +224,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
             .write_only_users_of(&effect_component)
             .any(|export| *export == cause_component)
     {
-        return cause.change == FAILS;
+        return cause.change == ChangeKind::Fails;
     }
     if is_miss(cause)
         && dependencies
@@ -258,8 +263,8 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
     // A failing dependency does not explain the caller's failure if the caller kept working for a
     // while after the dependency began to fail.
     let last_success_age_s = effect.age_s + effect.uncertainty_s;
-    if cause.change == FAILS
-        && effect.change == FAILS
+    if cause.change == ChangeKind::Fails
+        && effect.change == ChangeKind::Fails
         && cause.age_s > last_success_age_s + SAME_ONSET_S
     {
         return false;
@@ -293,7 +298,7 @@ fn explains_within_component(traffic: &Traffic, cause: &Trend, effect: &Trend) -
         && cause.series.result_category() == ResultCategory::Failed;
     let workers_have_stopped = || {
         [JOB_TAKES, "pulls"].contains(&cause.series.activity.as_str())
-            && cause.change == "stopped"
+            && cause.change == ChangeKind::Stopped
             && traffic
                 .total(
                     &|series| series.has_same_object(&cause.series),
@@ -303,15 +308,12 @@ fn explains_within_component(traffic: &Traffic, cause: &Trend, effect: &Trend) -
                 == 0.0
     };
 
-    match (
-        effect.series.result_category(),
-        effect.series.result.as_str(),
-    ) {
+    match (effect.series.result_category(), &effect.series.result) {
         (ResultCategory::Backlog, _) => is_worker_failure || workers_have_stopped(),
-        (_, "group_full") => {
+        (_, SeriesResult::GroupFull) => {
             is_worker_failure || cause.series.result_category() == ResultCategory::Backlog
         }
-        (_, "repeated") => {
+        (_, SeriesResult::Retry) => {
             is_worker_failure
                 && (cause.series.activity == JOB_ATTEMPTS || cause.series.is_error_code())
         }
@@ -346,7 +348,7 @@ impl SymptomGroup {
     pub fn suspected_resources(&self, dependencies: &Dependencies) -> Vec<Resource> {
         let series = &self.lead.series;
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
-        let is_config_error = series.result == "server_unavailable"
+        let is_config_error = series.result == SeriesResult::ServerUnavailable
             || ["401", "403", "407"].contains(&series.detail.as_str());
         if series.kind == SeriesKind::Server && is_config_error {
             // These errors point to the server's configured address or secret. The app's code sees
@@ -361,9 +363,11 @@ impl SymptomGroup {
             );
         }
 
-        let cannot_connect = series.result == "server_unavailable"
+        let cannot_connect = series.result == SeriesResult::ServerUnavailable
             || (series.kind == SeriesKind::Server && series.detail == "407");
-        if cannot_connect || (series.kind == SeriesKind::Sink && series.result == "failed") {
+        if cannot_connect
+            || (series.kind == SeriesKind::Sink && series.result == SeriesResult::Failed)
+        {
             suspects.insert(Resource::OUTGOING_CALL_SETTINGS);
         }
 
@@ -431,7 +435,7 @@ impl SymptomGroup {
 
     fn is_related_to(&self, other: &Self, dependencies: &Dependencies) -> bool {
         let (lead_series, other_series) = (&self.lead.series, &other.lead.series);
-        if other.lead.change == FAILS
+        if other.lead.change == ChangeKind::Fails
             || (other.has_fault() && other_series.kind == SeriesKind::Server)
         {
             // `other` is a failure, or a fault of an external server. Merge it into this group in
@@ -449,7 +453,7 @@ impl SymptomGroup {
         // components that have no known dependency on those requests.
         let has_failing_requests = self
             .symptoms()
-            .any(|trend| trend.change == FAILS && trend.series.is_client_request());
+            .any(|trend| trend.change == ChangeKind::Fails && trend.series.is_client_request());
         // A rate of background work (processing stage 2 or later) can also fall without any
         // failure. For example, fewer client requests enqueue fewer jobs.
         let is_downstream = lead_series.processing_stage() < other_series.processing_stage()
@@ -484,7 +488,7 @@ impl SymptomGroup {
 
 impl Trend {
     pub fn is_fault(&self) -> bool {
-        [FAILS, SLOWED].contains(&self.change)
+        matches!(self.change, ChangeKind::Fails | ChangeKind::Slowed)
     }
 
     /// Whether the trend means that requests fail, find nothing or are slow.
@@ -499,14 +503,13 @@ impl Trend {
     /// Whether the trend counts client requests that were refused because of credentials,
     /// permissions or rate limits.
     pub fn is_access_refusal(&self) -> bool {
-        [
-            "unauthorized",
-            "forbidden",
-            "device_blocked",
-            "too_many_requests",
-        ]
-        .contains(&self.series.result.as_str())
-            && !self.series.is_sent_by_app()
+        let result = &self.series.result;
+        let is_refused = result.is_access_denied()
+            || matches!(
+                result,
+                SeriesResult::DeviceBlocked | SeriesResult::TooManyRequests
+            );
+        is_refused && !self.series.is_sent_by_app()
     }
 
     /// Whether the two trends began at about the same time, allowing for the uncertainty of both.

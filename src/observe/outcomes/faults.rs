@@ -7,15 +7,11 @@
 
 use super::shift::DAY_S;
 use super::traffic::{Period, Traffic, format_duration};
-use super::trends::Trend;
+use super::trends::{ChangeKind, Trend};
 use super::{
-    APP_CALLS, JOB_ATTEMPTS, JOB_PUTS, Measure, NO_ADDRESS, OBJECT_CALLS, OK, READS,
-    ResultCategory, Series, SeriesKind, WRITES,
+    APP_CALLS, JOB_ATTEMPTS, JOB_PUTS, Measure, NO_ADDRESS, OBJECT_CALLS, READS, ResultCategory,
+    Series, SeriesKind, SeriesResult, WRITES,
 };
-
-// The values of `Trend::change` for the two kinds of fault.
-pub const FAILS: &str = "fails";
-pub const SLOWED: &str = "slowed";
 
 /// The minimum share of failed calls for a fault. Below this share, failures are reported only if
 /// their rate changes.
@@ -178,12 +174,12 @@ fn find_failure(
         calls_within(left, recent_span_s).total_cmp(&calls_within(right, recent_span_s))
     })?;
 
-    let result_phrase = match series.result.as_str() {
-        "server_unavailable" if series.detail == NO_ADDRESS => {
+    let result_phrase = match series.result {
+        SeriesResult::ServerUnavailable if series.detail == NO_ADDRESS => {
             "are not sent, because it has no allowed address".to_owned()
         }
-        "server_unavailable" => "cannot reach it".to_owned(),
-        "server_unfinished" => "get no complete response".to_owned(),
+        SeriesResult::ServerUnavailable => "cannot reach it".to_owned(),
+        SeriesResult::ServerUnfinished => "get no complete response".to_owned(),
         _ => series.result_phrase(),
     };
     let other_failures_note = if calls_within(series, run.age_s) + 0.5 < failures {
@@ -196,7 +192,7 @@ fn find_failure(
         "{} {result_phrase}{other_failures_note}: {failures:.0} of {calls:.0} ({percent}).",
         series.subject()
     );
-    Some(run.to_trend(series, FAILS, text))
+    Some(run.to_trend(series, ChangeKind::Fails, text))
 }
 
 /// Whether the failures that `series` counts have stopped.
@@ -345,7 +341,7 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
 
     let slow_mean_ms = run.total.mean_duration_ms()?;
     let series = Series {
-        result: OK.to_owned(),
+        result: SeriesResult::Ok,
         detail: String::new(),
         ..series.clone()
     };
@@ -362,8 +358,12 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         .filter(|period| period.failed_share() < FAILED_SHARE_MIN)
         .take(10 * SLOW_STEPS_MIN);
     let Some(baseline_mean_ms) = baseline.sum::<Period>().mean_duration_ms() else {
-        return (slow_mean_ms >= ALWAYS_SLOW_MS)
-            .then(|| (run.to_trend(&series, SLOWED, format!("{text}.")), false));
+        return (slow_mean_ms >= ALWAYS_SLOW_MS).then(|| {
+            (
+                run.to_trend(&series, ChangeKind::Slowed, format!("{text}.")),
+                false,
+            )
+        });
     };
 
     let is_slow = |mean_ms: f64| {
@@ -388,7 +388,7 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         "{text}, and took {} before.",
         format_duration(baseline_mean_ms)
     );
-    Some((run.to_trend(&series, SLOWED, text), is_certain))
+    Some((run.to_trend(&series, ChangeKind::Slowed, text), is_certain))
 }
 
 impl FaultRun {
@@ -397,7 +397,7 @@ impl FaultRun {
         self.total.age_s <= PAUSE_S_MAX.max(3 * interval_s)
     }
 
-    fn to_trend(&self, series: &Series, change: &'static str, text: String) -> Trend {
+    fn to_trend(&self, series: &Series, change: ChangeKind, text: String) -> Trend {
         Trend {
             series: series.clone(),
             change,

@@ -220,10 +220,10 @@ impl Series {
             &self.activity,
             &self.object,
             &self.token,
-            &self.result,
+            self.result.name(),
             &self.detail,
         ];
-        checksum::sha256(&texts.map(String::as_bytes))[0] % HISTORY_PARTS
+        checksum::sha256(&texts.map(str::as_bytes))[0] % HISTORY_PARTS
     }
 }
 

@@ -3,7 +3,7 @@
 use super::dependencies::Dependencies;
 use super::history::{HISTORY_PARTS, History, MergedHistory, SERIES_MAX};
 use super::traffic::Traffic;
-use super::{Measure, OK, PRESENT, Series, SeriesKind, WAITING, causes, trends};
+use super::{Measure, Series, SeriesKind, SeriesResult, causes, trends};
 use ringfort_base::codec;
 use ringfort_test_deps::rounds;
 
@@ -12,7 +12,7 @@ const MINUTE: u64 = 6;
 const HOUR: u64 = 360;
 const DAY: u64 = 24 * HOUR;
 
-fn reads(result: &str) -> Series {
+fn reads(result: SeriesResult) -> Series {
     Series {
         token: "fleet:m".to_owned(),
         ..Series::new("reads", (SeriesKind::Bucket, "b"), result, Measure::Count)
@@ -23,7 +23,7 @@ fn devices() -> Series {
     Series::new(
         "devices",
         (SeriesKind::Bucket, "b"),
-        PRESENT,
+        SeriesResult::Present,
         Measure::ClusterLevel,
     )
 }
@@ -75,9 +75,9 @@ fn shop_requests(step: u64, open_days: u64) -> u64 {
 fn losing_half_of_the_devices_is_reported_as_one_group() {
     let samples_at = |step| {
         if step < 7 {
-            vec![(devices(), 12), (reads(OK), 20)]
+            vec![(devices(), 12), (reads(SeriesResult::Ok), 20)]
         } else {
-            vec![(devices(), 6), (reads(OK), 10)]
+            vec![(devices(), 6), (reads(SeriesResult::Ok), 10)]
         }
     };
     let machine_history = history(21, samples_at);
@@ -107,10 +107,10 @@ fn losing_half_of_the_devices_is_reported_as_one_group() {
 #[test]
 fn devices_that_move_to_another_machine_are_not_reported() {
     let old_machine_history = history(40, |step| {
-        vec![(reads(OK), if step < 20 { 100 } else { 0 })]
+        vec![(reads(SeriesResult::Ok), if step < 20 { 100 } else { 0 })]
     });
     let new_machine_history = history(40, |step| {
-        vec![(reads(OK), if step < 20 { 10 } else { 110 })]
+        vec![(reads(SeriesResult::Ok), if step < 20 { 10 } else { 110 })]
     });
     assert_eq!(
         trend_texts(&[old_machine_history, new_machine_history]),
@@ -120,8 +120,14 @@ fn devices_that_move_to_another_machine_are_not_reported() {
 
 #[test]
 fn a_high_failure_share_is_reported_without_a_baseline_and_a_lower_one_is_not() {
-    let samples_at =
-        |failed_count| move |_| vec![(reads(OK), 25), (reads("condition_failed"), failed_count)];
+    let samples_at = |failed_count| {
+        move |_| {
+            vec![
+                (reads(SeriesResult::Ok), 25),
+                (reads(SeriesResult::ConditionFailed), failed_count),
+            ]
+        }
+    };
     let expected_text =
         "Reads in bucket `b` by fleet `m` fail their condition (412): 450 a minute, 75 % of all.";
     assert_eq!(simulated_trends(12, samples_at(75)), [expected_text]);
@@ -133,9 +139,9 @@ fn misses_that_replace_successful_reads_are_reported_until_they_end() {
     let samples_at = |step| {
         vec![(
             reads(if (HOUR..HOUR + 20 * MINUTE).contains(&step) {
-                "no_such_key"
+                SeriesResult::NoSuchKey
             } else {
-                OK
+                SeriesResult::Ok
             }),
             50,
         )]
@@ -159,14 +165,14 @@ fn a_token_change_client_caching_and_the_end_of_a_long_outage_are_not_reported()
     for replacement in [
         Series {
             token: "new".to_owned(),
-            ..reads(OK)
+            ..reads(SeriesResult::Ok)
         },
-        reads("not_modified"),
+        reads(SeriesResult::NotModified),
     ] {
         assert_eq!(
             simulated_trends(60, |step| vec![(
                 if step < 30 {
-                    reads(OK)
+                    reads(SeriesResult::Ok)
                 } else {
                     replacement.clone()
                 },
@@ -177,7 +183,7 @@ fn a_token_change_client_caching_and_the_end_of_a_long_outage_are_not_reported()
     }
     let outage_samples = |step| {
         vec![(
-            reads(OK),
+            reads(SeriesResult::Ok),
             if (DAY..DAY + 5 * HOUR).contains(&step) {
                 0
             } else {
@@ -193,7 +199,7 @@ fn a_growing_backlog_is_reported() {
     let waiting_jobs = Series::new(
         "jobs",
         (SeriesKind::Queue, "q"),
-        WAITING,
+        SeriesResult::Waiting,
         Measure::ClusterLevel,
     );
     let texts = simulated_trends(24, |step| {
@@ -206,7 +212,10 @@ fn a_growing_backlog_is_reported() {
 fn stopped_traffic_is_still_reported_hours_and_days_later() {
     for steps_later in [2 * MINUTE, 29 * MINUTE, 2 * HOUR, 25 * HOUR, 4 * DAY] {
         let texts = simulated_trends(3 * DAY + steps_later, |step| {
-            vec![(reads(OK), if step < 3 * DAY { noisy(step, 100) } else { 0 })]
+            vec![(
+                reads(SeriesResult::Ok),
+                if step < 3 * DAY { noisy(step, 100) } else { 0 },
+            )]
         });
         assert!(texts.len() == 1, "{steps_later}: {texts:?}");
         assert!(texts[0].contains("stopped"), "{steps_later}: {texts:?}");
@@ -215,7 +224,7 @@ fn stopped_traffic_is_still_reported_hours_and_days_later() {
     for steps_later in [3 * MINUTE + 4 * HOUR, 6 * HOUR, DAY + 4 * HOUR, 3 * DAY] {
         let texts = simulated_trends(end_step + steps_later, |step| {
             vec![(
-                reads(OK),
+                reads(SeriesResult::Ok),
                 if step < end_step + 4 * HOUR {
                     shop_requests(step, 5)
                 } else {
@@ -231,7 +240,7 @@ fn stopped_traffic_is_still_reported_hours_and_days_later() {
     }
     let nightly_job = |step| {
         vec![(
-            reads(OK),
+            reads(SeriesResult::Ok),
             if step % DAY == 2 * HOUR && step < 10 * DAY {
                 5000
             } else {
@@ -278,7 +287,7 @@ fn periodic_patterns_are_not_reported_once_they_have_been_seen() {
     for (name, learning_steps, count_at_step) in traffic_patterns {
         let mut history = [History::default()];
         for step in 0..learning_steps + 8 * DAY {
-            history[0].record_step(DAY + step, [(reads(OK), count_at_step(step))]);
+            history[0].record_step(DAY + step, [(reads(SeriesResult::Ok), count_at_step(step))]);
             if step >= learning_steps && step % check_interval_steps == 0 {
                 assert_eq!(
                     trend_texts(&history),
@@ -302,7 +311,10 @@ fn devices_that_switch_on_and_off_randomly_are_not_reported() {
                 *is_on ^= random_below([seed, step, device], if *is_on { 18 } else { 6 }) == 0;
             }
             let count = is_on.iter().filter(|is_on| **is_on).count() as u64;
-            history[0].record_step(DAY + step, [(devices(), count), (reads(OK), 5 * count)]);
+            history[0].record_step(
+                DAY + step,
+                [(devices(), count), (reads(SeriesResult::Ok), 5 * count)],
+            );
             assert_eq!(trend_texts(&history), [""; 0], "seed {seed}, step {step}");
         }
     }
@@ -316,23 +328,26 @@ fn noise_in_small_counts_is_not_reported_but_a_stop_of_bursty_traffic_is() {
             let count = (0..40)
                 .filter(|client| random_below([seed, step, *client], 10 + seed % 10 * 10) == 0)
                 .count();
-            history[0].record_step(DAY + step, [(reads(OK), count as u64)]);
+            history[0].record_step(DAY + step, [(reads(SeriesResult::Ok), count as u64)]);
             assert_eq!(trend_texts(&history), [""; 0], "seed {seed}, step {step}");
         }
     }
     let texts = simulated_trends(22, |step| {
-        vec![(reads(OK), if step < 7 { 4 + step % 2 * 16 } else { 0 })]
+        vec![(
+            reads(SeriesResult::Ok),
+            if step < 7 { 4 + step % 2 * 16 } else { 0 },
+        )]
     });
     assert!(texts[0].contains("have stopped"));
 }
 
 #[test]
 fn cluster_downtime_is_not_reported_as_a_fall() {
-    let mut history = [history(HOUR, |_| vec![(reads(OK), 50)])];
+    let mut history = [history(HOUR, |_| vec![(reads(SeriesResult::Ok), 50)])];
     // The cluster restarts three times. At the second restart, the clock is a year ahead.
     for start_step in [DAY + 3 * HOUR, 366 * DAY, DAY + 4 * HOUR] {
         for step in start_step..start_step + 5 * MINUTE {
-            history[0].record_step(step, [(reads(OK), 50)]);
+            history[0].record_step(step, [(reads(SeriesResult::Ok), 50)]);
             assert_eq!(trend_texts(&history), [""; 0]);
         }
     }
@@ -346,12 +361,14 @@ fn many_short_lived_series_do_not_evict_a_continuously_used_series() {
             (
                 Series {
                     token: format!("t{step}-{number}"),
-                    ..reads(OK)
+                    ..reads(SeriesResult::Ok)
                 },
                 1,
             )
         });
-        short_lived_samples.chain([(reads(OK), 5)]).collect()
+        short_lived_samples
+            .chain([(reads(SeriesResult::Ok), 5)])
+            .collect()
     });
     assert_eq!(history.current_values().count(), SERIES_MAX + 1);
     assert_eq!(
@@ -364,13 +381,13 @@ fn many_short_lived_series_do_not_evict_a_continuously_used_series() {
     assert!(
         history
             .current_values()
-            .any(|entry| entry == (&reads(OK), 100))
+            .any(|entry| entry == (&reads(SeriesResult::Ok), 100))
     );
 }
 
 #[test]
 fn the_golden_history_stays_readable() {
-    let history = history(2, |_| vec![(reads(OK), 300), (devices(), 12)]);
+    let history = history(2, |_| vec![(reads(SeriesResult::Ok), 300), (devices(), 12)]);
     assert_eq!(
         codec::hex(&history.encode()),
         include_str!("golden_v1.hex").trim()
@@ -378,6 +395,6 @@ fn the_golden_history_stays_readable() {
     let decoded_history = History::decode(&history.encode()).unwrap();
     assert_eq!(
         Vec::from_iter(decoded_history.current_values()),
-        [(&devices(), 12), (&reads(OK), 0)]
+        [(&devices(), 12), (&reads(SeriesResult::Ok), 0)]
     );
 }

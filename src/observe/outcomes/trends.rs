@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::history::{MergedHistory, Point, STEP_S, SlotMeans, mean};
 use super::shift::{self, DAY_S, Direction, Shift, ShiftDetector};
-use super::{JOB_TAKES, Measure, ResultCategory, Series};
+use super::{JOB_TAKES, Measure, ResultCategory, Series, SeriesResult};
 use ringfort_base::sort;
 use ringfort_proto::resource::{CallerLabel, Resource};
 
@@ -21,12 +21,23 @@ const FLOOD_FAILURES_MIN: f64 = 20.0;
 /// because misses are often normal.
 const FLOOD_MISSES_MIN: f64 = 60.0;
 
+ringfort_base::api_enum! {
+    pub enum ChangeKind {
+        Rose = "rose",
+        Began = "began",
+        Fell = "fell",
+        Stopped = "stopped",
+        /// A large share of the requests gets the same failure or miss.
+        Floods = "floods",
+        Fails = "fails",
+        Slowed = "slowed",
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trend {
     pub series: Series,
-    /// The kind of change: `rose`, `began`, `fell`, `stopped`, `fails`, `slowed` or `floods`.
-    /// `floods` means that a large share of the requests gets the same failure or miss.
-    pub change: &'static str,
+    pub change: ChangeKind,
     pub text: String,
     pub resources: Vec<Resource>,
     /// The change began this long ago, give or take `uncertainty_s`.
@@ -52,7 +63,7 @@ pub fn find_trends(history: &MergedHistory) -> Vec<Trend> {
         .map(|trend| trend.series.clone())
         .collect();
     trends.retain(|trend| {
-        trend.change != "began"
+        trend.change != ChangeKind::Began
             || trend.series.result_category() != ResultCategory::Succeeded
             || fallen_series
                 .iter()
@@ -141,7 +152,7 @@ fn is_replaced(history: &MergedHistory, series: &Series, fall: &Shift) -> bool {
     let may_replace = |other: &Series| {
         other.has_same_object(series)
             && other.detail == series.detail
-            && (other.result == series.result || other.result == "not_modified")
+            && (other.result == series.result || other.result == SeriesResult::NotModified)
     };
     history
         .series
@@ -233,7 +244,9 @@ fn find_flood(
     let (share_min, count_min) = match series.result_category() {
         // Some clients try a create-if-absent write before each update. For an existing key, that
         // write fails and the update succeeds. So half of their writes normally fail.
-        ResultCategory::Failed if series.result == "condition_failed" => (0.6, FLOOD_FAILURES_MIN),
+        ResultCategory::Failed if series.result == SeriesResult::ConditionFailed => {
+            (0.6, FLOOD_FAILURES_MIN)
+        }
         ResultCategory::Failed => (0.45, FLOOD_FAILURES_MIN),
         // Report only misses that began in the last day. Older misses count as normal polling for
         // an item that seldom exists.
@@ -287,8 +300,8 @@ fn find_flood(
 
     // Each of these results is the only result of its activity, so its share would always be 100 %.
     let share_text = if matches!(
-        series.result.as_str(),
-        "no_room" | "no_such_path" | "no_such_method"
+        series.result,
+        SeriesResult::Evicted | SeriesResult::NoSuchPath | SeriesResult::NoSuchMethod
     ) {
         String::new()
     } else {
@@ -302,7 +315,7 @@ fn find_flood(
     Some(Trend {
         series: series.clone(),
         resources: series.resources(),
-        change: "floods",
+        change: ChangeKind::Floods,
         text,
         // A coarse slot may begin before the history does.
         age_s: oldest_point.start_age_s().min(history.covered_s()),
@@ -320,15 +333,15 @@ impl Trend {
 
         let (change, text) = match shift.direction {
             Direction::Down if shift.mean_after == 0.0 && is_count => (
-                "stopped",
+                ChangeKind::Stopped,
                 format!("{description} have stopped. There were {before_text}{unit}."),
             ),
             Direction::Down => (
-                "fell",
+                ChangeKind::Fell,
                 format!("{description} fell from {before_text} to {after_text}{unit}."),
             ),
             Direction::Up if in_use_s <= shift.age_s + shift.uncertainty_s && is_count => (
-                "began",
+                ChangeKind::Began,
                 format!(
                     "{} now {}: {after_text}{unit}.",
                     series.subject(),
@@ -336,7 +349,7 @@ impl Trend {
                 ),
             ),
             Direction::Up => (
-                "rose",
+                ChangeKind::Rose,
                 format!("{description} rose from {before_text} to {after_text}{unit}."),
             ),
         };
@@ -351,8 +364,8 @@ impl Trend {
         }
     }
 
-    pub(super) fn is_fall(&self) -> bool {
-        matches!(self.change, "fell" | "stopped")
+    pub fn is_fall(&self) -> bool {
+        matches!(self.change, ChangeKind::Fell | ChangeKind::Stopped)
     }
 }
 

@@ -10,10 +10,10 @@ use super::{Finding, parse_at};
 use crate::bundle::documents::{Documents, document_items, items_at, number_at, text_at};
 use crate::history::trends::view::Impact;
 use ringfort_base::{time, units};
-use ringfort_observe::outcomes::SeriesKind;
+use ringfort_observe::outcomes::Series;
 use ringfort_observe::outcomes::dependencies::RecentError;
-use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
-use ringfort_observe::outcomes::{Series, WAITING};
+use ringfort_observe::outcomes::trends::ChangeKind;
+use ringfort_observe::outcomes::{SeriesKind, SeriesResult};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 
@@ -39,9 +39,7 @@ const APP_ALARM_DELAY_MS_MAX: u64 = 30 * 60_000;
 struct LastingChange {
     finding: Finding,
     series: Series,
-    /// The kind of change, such as `rose`, or `floods` (most requests get one result, such as "not
-    /// found").
-    change_kind: String,
+    change_kind: ChangeKind,
     impact: Impact,
     is_fault: bool,
     affected_resources: Vec<Resource>,
@@ -259,7 +257,7 @@ impl LastingChange {
                 .map(|item| text_at(item, ""))
                 .collect::<Vec<_>>()
         };
-        let change_kind = text_at(change_json, "/change");
+        let change_kind = ChangeKind::from_name(&text_at(change_json, "/change"));
 
         // Older releases omit `impact`, which then defaults to `Changed`. A newer release may send
         // an unknown value. Treat that as a fault, so that it does not appear harmless.
@@ -267,7 +265,7 @@ impl LastingChange {
             parse_at(impact, "").unwrap_or(Impact::WorkFails)
         });
         let is_fault = impact != Impact::Changed;
-        let needs_caveat = !is_fault && change_kind != "floods";
+        let needs_caveat = !is_fault && change_kind != ChangeKind::Floods;
 
         let mut evidence = Vec::from_iter(describe_hot_key(documents, change_json));
         evidence.extend(describe_missing_secret(documents, change_json));
@@ -329,7 +327,7 @@ impl LastingChange {
             return false;
         }
 
-        let result = self.series.result.as_str();
+        let result = &self.series.result;
         let is_same_component = self
             .series
             .component()
@@ -342,8 +340,7 @@ impl LastingChange {
                 .resources
                 .last()
                 .is_some_and(|resource| alarm.resources.contains(resource));
-            let is_same_refusal_kind =
-                (code == Code::AccessRefused) == ["unauthorized", "forbidden"].contains(&result);
+            let is_same_refusal_kind = (code == Code::AccessRefused) == result.is_access_denied();
             return is_same_refusal_kind
                 && self.series.is_error_code()
                 && self.series.is_client_request()
@@ -351,7 +348,7 @@ impl LastingChange {
         }
 
         if matches!(code, Code::AppFailing | Code::AppBehind) {
-            return result == "app_unavailable" && alarm.resources == [Resource::APP];
+            return *result == SeriesResult::AppUnavailable && alarm.resources == [Resource::APP];
         }
         if code == Code::SourceFailed
             && self
@@ -369,7 +366,8 @@ impl LastingChange {
                 && matches!(self.series.kind, SeriesKind::Sink | SeriesKind::Source);
         }
         if code == Code::QueueUnattended {
-            return is_same_component && (result == WAITING || result == "group_full");
+            return is_same_component
+                && matches!(result, SeriesResult::Waiting | SeriesResult::GroupFull);
         }
 
         let is_slowness_alarm = matches!(
@@ -381,16 +379,19 @@ impl LastingChange {
             Code::MemberDown | Code::MemberVanished | Code::CrashLoop | Code::LinkBroken
         );
         match result {
-            _ if self.change_kind == SLOWED => {
+            _ if self.change_kind == ChangeKind::Slowed => {
                 is_slowness_alarm
                     && self.finding.linked_changes.is_empty()
                     && !self.began_long_after(alarm)
             }
-            "busy" | "too_slow" => is_slowness_alarm || code == Code::IndexBehind,
-            "no_quorum" | "no_contact" | "outcome_unknown" | "app_unavailable"
-            | "object_unavailable" => is_outage_alarm || code == Code::NoQuorum,
-            "disk_full" => matches!(code, Code::DiskFull | Code::DiskForecast),
-            _ => result == code.name(),
+            SeriesResult::Busy | SeriesResult::TooSlow => {
+                is_slowness_alarm || code == Code::IndexBehind
+            }
+            _ if result.is_outage() || *result == SeriesResult::AppUnavailable => {
+                is_outage_alarm || code == Code::NoQuorum
+            }
+            SeriesResult::DiskFull => matches!(code, Code::DiskFull | Code::DiskForecast),
+            _ => result.name() == code.name(),
         }
     }
 
@@ -455,9 +456,11 @@ impl LastingChange {
     fn may_explain_app_alarm(&self, alarm: &Finding) -> bool {
         // The refusals must affect a whole fleet (a group of devices). One refused device cannot
         // explain an alarm about the other devices.
-        let is_fleet_refused = ["unauthorized", "device_blocked"]
-            .contains(&self.series.result.as_str())
-            && (self.impact == Impact::RequestsFail || !self.finding.linked_changes.is_empty())
+        let is_fleet_refused = matches!(
+            self.series.result,
+            SeriesResult::Unauthorized | SeriesResult::DeviceBlocked
+        ) && (self.impact == Impact::RequestsFail
+            || !self.finding.linked_changes.is_empty())
             && CallerLabel(&self.series.token).resource().kind == ResourceKind::Fleet;
         let fails_app_calls =
             self.impact == Impact::RequestsFail && self.affected_resources.contains(&Resource::APP);
@@ -485,7 +488,7 @@ impl LastingChange {
         // A lasting change records when calls last succeeded, so its suspected causes
         // (`linked_changes`) are more precise than the alarm's. The first attached change therefore
         // replaces the alarm's list. Later changes extend it.
-        if self.change_kind == FAILS && alarm.code.is_some_and(Code::is_about_usage) {
+        if self.change_kind == ChangeKind::Fails && alarm.code.is_some_and(Code::is_about_usage) {
             if alarm.concurrent_changes.is_empty() {
                 alarm.linked_changes.clear();
             }
@@ -569,9 +572,12 @@ fn describe_hot_key(documents: &Documents, change: &Value) -> Option<String> {
 
     // Requests are counted per key regardless of their result. The busiest key therefore explains
     // conflicts or a rise in load, but not reads of missing keys.
-    let result = text_at(change, "/result");
-    let is_load_related = ["condition_failed", "siblings"].contains(&result.as_str())
-        || (result == "ok" && text_at(change, "/change") == "rose");
+    let result: SeriesResult = parse_at(change, "/result")?;
+    let is_load_related = matches!(
+        result,
+        SeriesResult::ConditionFailed | SeriesResult::Siblings
+    ) || (result == SeriesResult::Ok
+        && parse_at(change, "/change") == Some(ChangeKind::Rose));
     if !is_load_related {
         return None;
     }

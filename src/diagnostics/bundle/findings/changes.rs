@@ -10,7 +10,7 @@ use crate::bundle::documents::{Documents, document_items, items_at, text_at};
 use crate::timeline::suspects::{Onset, SuspectChange, Suspects};
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
-use ringfort_observe::outcomes::{OK, Series, WRITES};
+use ringfort_observe::outcomes::{Series, SeriesResult, WRITES};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
@@ -135,7 +135,7 @@ fn last_success_ms(bundle_files: &Documents, refused_resources: &[Resource]) -> 
         .iter()
         .any(|resource| resource.kind == ResourceKind::Bucket);
     let is_similar_success = |series: &Series| {
-        series.result == OK
+        series.result == SeriesResult::Ok
             && series.is_client_request()
             && refused_resources.contains(&CallerLabel(&series.token).resource())
             && (!includes_bucket
@@ -160,7 +160,7 @@ fn describe_rejected_deliveries(bundle_files: &Documents, sinks: &[Resource]) ->
     let is_rejection = |series: &&Value| {
         let sink = ResourceKind::Sink.named(&text_at(series, "/object"));
         text_at(series, "/kind") == "sink"
-            && text_at(series, "/result") == "rejected"
+            && parse_at(series, "/result") == Some(SeriesResult::Rejected)
             && sinks.contains(&sink)
     };
     let series = document_items(bundle_files, "outcomes", "/series")
@@ -242,7 +242,7 @@ pub(super) fn buckets_dropped_from_sinks(bundle_files: &Documents) -> Vec<Findin
             .iter()
             .any(|series| {
                 ["/activity", "/object", "/result"].map(|pointer| text_at(series, pointer))
-                    == [WRITES, bucket, OK]
+                    == [WRITES, bucket, SeriesResult::Ok.name()]
                     && parse_at(series, "/last_minute").is_some_and(|rate: f64| rate > 0.0)
             })
     };

@@ -2,11 +2,9 @@
 //! lasting change in a series, and a series counts one kind of result that clients get.
 
 use super::view::SeriesView;
-use ringfort_observe::outcomes::faults::SLOWED;
-use ringfort_observe::outcomes::trends::Trend;
+use ringfort_observe::outcomes::trends::{ChangeKind, Trend};
 use ringfort_observe::outcomes::{
-    CLIENT_DISCONNECTED, EMPTY, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK, Series,
-    SeriesKind, WAITING,
+    JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, Series, SeriesKind, SeriesResult,
 };
 
 /// Returns what to check first for a trend, or an empty string if there is no advice.
@@ -14,73 +12,85 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
     let series = &trend.series;
     let has_reported_failures = |view: &SeriesView| {
         view.series.object == series.object
-            && view.series.result == "failed"
+            && view.series.result == SeriesResult::Failed
             && (view.series == *series || view.last_minute > 0.0)
     };
 
-    match series.result.as_str() {
+    match series.result {
         _ if series.kind == SeriesKind::Server => advice_for_server(trend),
-        _ if series.is_outage() => "Check which machines are down, cut off or overloaded.",
-        _ if trend.change == SLOWED => {
+        _ if series.result.is_outage() => "Check which machines are down, cut off or overloaded.",
+        _ if trend.change == ChangeKind::Slowed => {
             "Check the load of the machines, and whether each call now handles more data."
         }
-        "duplicate" if series.kind == SeriesKind::Export => {
+        SeriesResult::Duplicate if series.kind == SeriesKind::Export => {
             "These calls repeat an earlier `once` key, so they get its stored result and the method does not run. \
              Check where the keys come from."
         }
-        "failed" if series.kind == SeriesKind::Export => {
+        SeriesResult::Failed if series.kind == SeriesKind::Export => {
             "Start from its error. The app's log at the site has the full text."
         }
         _ if series.kind == SeriesKind::Export
-            || (series.is_sent_by_app() && series.result == OK) =>
+            || (series.is_sent_by_app() && series.result == SeriesResult::Ok) =>
         {
             ""
         }
-        "status" => {
+        SeriesResult::Status => {
             "The app sends this status itself. Check what those clients send, and the app's log."
         }
-        "too_many_requests" => {
+        SeriesResult::TooManyRequests => {
             "The list of devices shows which ones are refused. Compare them with their fleet's rate."
         }
-        "version_needed" => "Let that client send `If-Match`, or cancel the staged version.",
-        "device_blocked" => "Check whether those devices are meant to be blocked.",
-        "condition_failed" => {
+        SeriesResult::VersionNeeded => {
+            "Let that client send `If-Match`, or cancel the staged version."
+        }
+        SeriesResult::DeviceBlocked => "Check whether those devices are meant to be blocked.",
+        SeriesResult::ConditionFailed => {
             "Check whether several clients compete for one key, or one keeps an old ETag."
         }
-        CLIENT_DISCONNECTED | "unfinished" => {
+        SeriesResult::ClientDisconnected | SeriesResult::Unfinished => {
             "Compare the timeouts of the client and of any proxy with the time that the request needs."
         }
-        "no_room" => "Raise the limit that it names, or spread the clients over more machines.",
-        "failed" | WAITING if series.kind == SeriesKind::Sink => "Check the sink's receiver.",
-        "failed" | "repeated" if all_series.iter().any(has_reported_failures) => {
+        SeriesResult::Evicted => {
+            "Raise the limit that it names, or spread the clients over more machines."
+        }
+        SeriesResult::Failed | SeriesResult::Waiting if series.kind == SeriesKind::Sink => {
+            "Check the sink's receiver."
+        }
+        SeriesResult::Failed | SeriesResult::Retry
+            if all_series.iter().any(has_reported_failures) =>
+        {
             "The workers take these jobs, and report the failures themselves. Their errors are stored with the jobs: \
              read them on the queue's page at the site."
         }
-        "repeated" | "failed" => {
+        SeriesResult::Retry | SeriesResult::Failed => {
             "Workers take these jobs, and do not report them before their lease ends. Check whether the workers die, \
              or need a longer lease."
         }
-        "stale_receipt" => {
+        SeriesResult::StaleReceipt => {
             "Workers report after their lease has ended. Give them a longer one, or let them extend it."
         }
-        "duplicate" => "Check whether the client uses one idempotency key for different jobs.",
-        "not_modified" if trend.change != "rose" => {
+        SeriesResult::Duplicate => {
+            "Check whether the client uses one idempotency key for different jobs."
+        }
+        SeriesResult::NotModified if trend.change != ChangeKind::Rose => {
             "Check whether those clients still run, and still send `If-None-Match`."
         }
-        "siblings" => "Check whether the writers send the context of what they have read.",
-        "cache_miss" => {
+        SeriesResult::Siblings => {
+            "Check whether the writers send the context of what they have read."
+        }
+        SeriesResult::CacheMiss => {
             "Check whether clients ask for the same ids again, and store their results. Results also end with their \
              TTL, and when a source changes."
         }
-        "no_such_key" | EMPTY => {
+        SeriesResult::NoSuchKey | SeriesResult::Empty => {
             "Compare what the clients ask for with the keys and fields that are stored, and with their TTL."
         }
-        WAITING if has_empty_polls(trend, all_series) => {
+        SeriesResult::Waiting if has_empty_polls(trend, all_series) => {
             "Workers ask and get nothing while jobs wait. Compare the groups of the jobs with those that the workers \
              ask for, and look for a job that holds up its group."
         }
-        WAITING => "Check whether the workers run, and keep up.",
-        _ if matches!(trend.change, "fell" | "stopped") => advice_for_decline(trend, all_series),
+        SeriesResult::Waiting => "Check whether the workers run, and keep up.",
+        _ if trend.is_fall() => advice_for_decline(trend, all_series),
         _ => "",
     }
 }
@@ -88,14 +98,16 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
 /// Returns an explanation of the error code in `series.result`, or an empty string if the result
 /// needs none.
 pub(super) fn explain_result(series: &Series) -> &'static str {
-    match series.result.as_str() {
-        "version_needed" => {
+    match series.result {
+        SeriesResult::VersionNeeded => {
             "A version of that document is staged, so a change must name it in `If-Match`."
         }
-        "forbidden" if series.is_sent_by_app() => "The app's manifest does not allow that use.",
-        "range_not_satisfiable" => "Those ranges begin after the last byte.",
-        "stale_receipt" => "The lease of those jobs had ended.",
-        "object_unreadable" => {
+        SeriesResult::Forbidden if series.is_sent_by_app() => {
+            "The app's manifest does not allow that use."
+        }
+        SeriesResult::RangeNotSatisfiable => "Those ranges begin after the last byte.",
+        SeriesResult::StaleReceipt => "The lease of those jobs had ended.",
+        SeriesResult::ObjectUnreadable => {
             "The keys of those objects hold values that the app has not written."
         }
         _ => "",
@@ -115,7 +127,7 @@ fn advice_for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str 
         && active_series().any(|other| {
             other.activity == JOB_TAKES
                 && other.object == series.object
-                && other.result == OK
+                && other.result == SeriesResult::Ok
                 && other != series
         });
 
@@ -134,7 +146,7 @@ fn advice_for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str 
             "The workers still ask, and get no job. Check whether jobs are still put, and into the groups that the \
              workers ask for."
         }
-        _ if trend.change == "stopped"
+        _ if trend.change == ChangeKind::Stopped
             && !series.token.is_empty()
             && active_series().any(|other| other.token == series.token) =>
         {
@@ -158,34 +170,38 @@ fn advice_for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str 
 fn has_empty_polls(trend: &Trend, all_series: &[SeriesView]) -> bool {
     all_series.iter().any(|view| {
         view.series.object == trend.series.object
-            && view.series.result == NOTHING_NEW
+            && view.series.result == SeriesResult::NothingNew
             && view.last_minute > 0.0
     })
 }
 
 /// Returns the advice for a change in the app's calls to an external server.
 fn advice_for_server(trend: &Trend) -> &'static str {
-    match (trend.series.result.as_str(), trend.series.detail.as_str()) {
-        _ if trend.change == SLOWED => "Ask that server's operator why it is slow.",
-        (OK, _) => "",
+    match (&trend.series.result, trend.series.detail.as_str()) {
+        _ if trend.change == ChangeKind::Slowed => "Ask that server's operator why it is slow.",
+        (SeriesResult::Ok, _) => "",
         (_, NO_ADDRESS) => {
             "Give it its address on the console's page App. Its host must be in the setting `may_call`."
         }
-        ("bad_request", _) => {
+        (SeriesResult::BadRequest, _) => {
             "The app builds an invalid request, which is never sent. Its vendor corrects that."
         }
-        ("status", "401" | "403") => {
+        (SeriesResult::Status, "401" | "403") => {
             "Check on the console's page App that the server has a secret, and the right one. A new URL drops the secret."
         }
-        ("status", "407") => "The proxy refuses the call. Check the setting `call_proxy`.",
-        ("status", "404" | "405" | "410") => {
+        (SeriesResult::Status, "407") => {
+            "The proxy refuses the call. Check the setting `call_proxy`."
+        }
+        (SeriesResult::Status, "404" | "405" | "410") => {
             "Check the path of the server's URL, and whether its API has changed."
         }
-        ("status", "429") => {
+        (SeriesResult::Status, "429") => {
             "The server limits the app's calls. Ask its operator for a higher limit."
         }
-        ("status", _) => "Ask that server's operator what its log says about these calls.",
-        ("server_unfinished", _) => {
+        (SeriesResult::Status, _) => {
+            "Ask that server's operator what its log says about these calls."
+        }
+        (SeriesResult::ServerUnfinished, _) => {
             "Ask that server's operator why its responses are late or incomplete."
         }
         _ => {

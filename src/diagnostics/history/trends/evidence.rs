@@ -17,13 +17,12 @@ use crate::timeline::suspects::{Onset, SETTING_EFFECT_DELAY_MS, SuspectChange, S
 use ringfort_base::{sort, time};
 use ringfort_observe::outcomes::causes::SymptomGroup;
 use ringfort_observe::outcomes::dependencies::{BlockingCondition, Dependencies};
-use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
 use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::traffic::{Period, Traffic};
-use ringfort_observe::outcomes::trends::Trend;
+use ringfort_observe::outcomes::trends::{ChangeKind, Trend};
 use ringfort_observe::outcomes::{
     DELETES, HTTP_HANDLER_EXPORT, JOB_ATTEMPTS, JOB_PUTS, JOB_REPORTS, JOB_TAKES, Measure,
-    NEW_JOBS, OK, Series, SeriesKind, WAITING, WRITES,
+    NEW_JOBS, Series, SeriesKind, SeriesResult, WRITES,
 };
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
@@ -88,7 +87,7 @@ impl ClusterEvidence<'_> {
             // version may read an optional key that is absent, and then fail for an unrelated
             // reason.
             let may_be_harmless_miss =
-                cause.lead.change == FAILS && !cause.lead.series.is_failure();
+                cause.lead.change == ChangeKind::Fails && !cause.lead.series.is_failure();
             if may_be_harmless_miss
                 && suspects.changed_resources.contains(&Resource::APP)
                 && !cause.effects.is_empty()
@@ -143,7 +142,7 @@ impl ClusterEvidence<'_> {
     /// Selects the entries of `changes` that may explain `cause`.
     fn select_suspects(&self, cause: &SymptomGroup, changes: &[SuspectChange]) -> Suspects {
         let lead = &cause.lead;
-        if lead.series.is_outage() {
+        if lead.series.result.is_outage() {
             return Suspects::default();
         }
 
@@ -155,8 +154,10 @@ impl ClusterEvidence<'_> {
         } else {
             Onset::Approximate
         };
-        let alarm_code = ["unauthorized", "forbidden"]
-            .contains(&lead.series.result.as_str())
+        let alarm_code = lead
+            .series
+            .result
+            .is_access_denied()
             .then_some(Code::AccessRefused);
 
         // Requests that the app itself sends get their permissions from its manifest, not from a
@@ -226,7 +227,7 @@ impl ClusterEvidence<'_> {
         changes: &[SuspectChange],
         suspects: &mut Suspects,
     ) {
-        let is_write = |it: &Series| it.activity == WRITES && it.result == OK;
+        let is_write = |it: &Series| it.activity == WRITES && it.result == SeriesResult::Ok;
         let write_periods = self
             .traffic
             .periods(&|it| is_write(it) && it.component() == miss_trend.series.component());
@@ -273,7 +274,7 @@ impl ClusterEvidence<'_> {
         let onset_range_s = onset_ages_s(&cause.lead);
         let is_candidate = |series: &&Series| {
             [WRITES, DELETES, "uploads"].contains(&series.activity.as_str())
-                && series.result == OK
+                && series.result == SeriesResult::Ok
                 && CallerLabel(&series.token).resource().kind == ResourceKind::Token
                 && cause.symptoms().all(|trend| trend.series != **series)
         };
@@ -391,7 +392,7 @@ impl ClusterEvidence<'_> {
 
         let finding = LastingChange {
             series: lead.series.clone(),
-            change: lead.change.to_owned(),
+            change: lead.change.clone(),
             text: lead.text.clone(),
             resources: lead.resources.clone(),
             since: time::rfc3339(self.age_to_wall_ms(lead.age_s) / 1000 * 1000),
@@ -432,10 +433,13 @@ impl ClusterEvidence<'_> {
     /// hung worker. Such a condition blocks work without causing errors. Returns `None` for work
     /// that runs and fails.
     fn blocking_condition(&self, cause: &SymptomGroup) -> Option<BlockingCondition> {
-        let Trend { series, change, .. } = &cause.lead;
-        let is_stalled = ["fell", "stopped"].contains(change)
-            && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
-        let has_backlog = ["delayed", WAITING, "group_full"].contains(&series.result.as_str());
+        let series = &cause.lead.series;
+        let is_stalled =
+            cause.lead.is_fall() && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
+        let has_backlog = matches!(
+            series.result,
+            SeriesResult::Delayed | SeriesResult::Waiting | SeriesResult::GroupFull
+        );
 
         if !is_stalled && !has_backlog {
             return None;
@@ -468,12 +472,12 @@ impl ClusterEvidence<'_> {
                 .calls
                 > 0.0
         };
-        let only_extends_leases =
-            has_recent_calls(&|series| series.activity == JOB_REPORTS && series.result == OK)
-                && !has_recent_calls(&|series| {
-                    series.activity == JOB_ATTEMPTS
-                        || (series.activity == JOB_TAKES && series.result == OK)
-                });
+        let only_extends_leases = has_recent_calls(&|series| {
+            series.activity == JOB_REPORTS && series.result == SeriesResult::Ok
+        }) && !has_recent_calls(&|series| {
+            series.activity == JOB_ATTEMPTS
+                || (series.activity == JOB_TAKES && series.result == SeriesResult::Ok)
+        });
 
         only_extends_leases.then(|| BlockingCondition {
             resource: queue,
@@ -574,7 +578,7 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     };
     let is_caused_by_client =
         || trend.series.is_operator_error() || (trend.series.is_client_error() && !is_widespread());
-    if trend.change == FAILS && is_caused_by_client() {
+    if trend.change == ChangeKind::Fails && is_caused_by_client() {
         return Impact::ClientRefused;
     }
 
@@ -583,11 +587,14 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     // calls to show a fault.
     let is_handler =
         trend.series.kind == SeriesKind::Export && trend.series.object == HTTP_HANDLER_EXPORT;
-    match (trend.change, trend.series.is_client_request() || is_handler) {
-        (FAILS, true) => Impact::RequestsFail,
-        (SLOWED, true) => Impact::RequestsSlow,
-        (FAILS, false) => Impact::WorkFails,
-        (SLOWED, false) => Impact::WorkSlow,
+    match (
+        &trend.change,
+        trend.series.is_client_request() || is_handler,
+    ) {
+        (ChangeKind::Fails, true) => Impact::RequestsFail,
+        (ChangeKind::Slowed, true) => Impact::RequestsSlow,
+        (ChangeKind::Fails, false) => Impact::WorkFails,
+        (ChangeKind::Slowed, false) => Impact::WorkSlow,
         _ => Impact::Changed,
     }
 }
@@ -604,8 +611,8 @@ fn is_caused_by_lost_machine(trend: &Trend, timeline: &[EntryView], now_ms: u64)
         )
     });
     let mut loss_times_ms = losses.filter_map(|entry| time::parse_rfc3339(&entry.at));
-    trend.change == "rose"
-        && trend.series.result != WAITING
+    trend.change == ChangeKind::Rose
+        && trend.series.result != SeriesResult::Waiting
         && loss_times_ms.any(|at_ms| at_ms.abs_diff(onset_ms) <= (trend.uncertainty_s + 60) * 1000)
 }
 
@@ -651,16 +658,16 @@ mod tests {
         };
 
         assert!(!may_cause(
-            &series("uploads", OK),
-            &series("downloads", "unfinished")
+            &series("uploads", SeriesResult::Ok),
+            &series("downloads", SeriesResult::Unfinished)
         ));
         assert!(!may_cause(
-            &series(WRITES, OK),
-            &series("reads", "range_not_satisfiable")
+            &series(WRITES, SeriesResult::Ok),
+            &series("reads", SeriesResult::RangeNotSatisfiable)
         ));
         assert!(may_cause(
-            &series(DELETES, OK),
-            &series("reads", "no_such_key")
+            &series(DELETES, SeriesResult::Ok),
+            &series("reads", SeriesResult::NoSuchKey)
         ));
     }
 }

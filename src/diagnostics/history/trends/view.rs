@@ -11,6 +11,7 @@ use ringfort_base::{schema, sort, time};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
 use ringfort_observe::outcomes::history::{Point, mean};
 use ringfort_observe::outcomes::traffic::Traffic;
+use ringfort_observe::outcomes::trends::ChangeKind;
 use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::cluster::queries::Unanswered;
@@ -41,8 +42,7 @@ pub struct LastingChange {
     pub series: Series,
     /// How the series changed. `floods` means that most requests get this series' result, whether
     /// or not that is new.
-    #[schemars(transform = schema::one_of(&["rose", "began", "fell", "stopped", "floods", "fails", "slowed"]))]
-    pub change: String,
+    pub change: ChangeKind,
     pub text: String,
     /// The resources that the change concerns. The caller (such as the clients' access token) is
     /// listed last.

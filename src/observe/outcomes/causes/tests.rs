@@ -3,11 +3,13 @@
 //! job by calling an external server. Time advances in sampling steps of ten seconds.
 
 use super::{SymptomGroup, group_symptoms};
-use crate::outcomes::SeriesKind;
 use crate::outcomes::dependencies::Dependencies;
 use crate::outcomes::history::{History, MergedHistory};
 use crate::outcomes::traffic::Traffic;
-use crate::outcomes::{APP_CALLS, JOB_ATTEMPTS, JOB_TAKES, Measure, OK, READS, Series, WAITING};
+use crate::outcomes::trends::ChangeKind;
+use crate::outcomes::{
+    APP_CALLS, JOB_ATTEMPTS, JOB_TAKES, Measure, READS, Series, SeriesKind, SeriesResult,
+};
 use ringfort_proto::resource::Resource;
 use ringfort_proto::resource::ResourceKind::{Bucket, Document, Export, Server, Task};
 
@@ -31,12 +33,20 @@ fn dependencies() -> Dependencies {
     }
 }
 
+const OK: &str = "ok";
+
+/// `result` is the name of a result, and optionally a detail after a space.
 fn series(activity: &str, object: (SeriesKind, &str), token: &str, result: &str) -> Series {
     let (result, detail) = result.split_once(' ').unwrap_or((result, ""));
     Series {
         token: token.into(),
         detail: detail.into(),
-        ..Series::new(activity, object, result, Measure::Count)
+        ..Series::new(
+            activity,
+            object,
+            SeriesResult::from_name(result),
+            Measure::Count,
+        )
     }
 }
 
@@ -89,7 +99,7 @@ fn backlog_samples(job_count: u64) -> Vec<Sample> {
         Series::new(
             "jobs",
             (SeriesKind::Queue, "invoices"),
-            WAITING,
+            SeriesResult::Waiting,
             Measure::ClusterLevel,
         ),
         job_count,
@@ -455,8 +465,12 @@ fn stopped_workers_are_the_cause_of_their_backlog() {
         vec![vec![takes], backlog_samples(10 * step.saturating_sub(30))]
     });
     assert_eq!(
-        (groups.len(), groups[0].lead.change, groups[0].effects.len()),
-        (1, "stopped", 1)
+        (
+            groups.len(),
+            &groups[0].lead.change,
+            groups[0].effects.len()
+        ),
+        (1, &ChangeKind::Stopped, 1)
     );
 }
 
