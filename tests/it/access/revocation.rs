@@ -427,7 +427,7 @@ async fn the_command_line_and_the_console_list_and_remove_invites() {
         browser
             .page("/settings/invites")
             .await
-            .contains("No open invites")
+            .contains("class=\"empty\"")
     );
 }
 

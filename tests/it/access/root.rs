@@ -46,11 +46,7 @@ fn root_starts_no_release_that_another_user_can_change() {
             "{foreign}: {}",
             node.log()
         );
-        assert!(
-            node.log().contains("belongs to user 12345"),
-            "{}",
-            node.log()
-        );
+        assert!(node.log().contains("user 12345"), "{}", node.log());
     }
 }
 

@@ -647,10 +647,7 @@ async fn assert_refusals_reveal_no_names(node: &Node) {
             .unwrap_err();
         took[known].push(begun.elapsed());
         worked[known].push(processor_time() - before);
-        assert_eq!(
-            refused.to_string(),
-            "the name or the password is not right; you are not signed in"
-        );
+        std::assert_matches!(refused, SignInError::WrongNameOrPassword);
     }
     let [known, unknown] = worked.map(mean_ms);
     assert!(
@@ -678,10 +675,7 @@ async fn the_first_run_is_on_the_terminal_and_the_owner_helps_people_in() {
     };
     let code = ended(owner(&["claim-code"]));
     let log = server.log();
-    let told = log
-        .lines()
-        .find(|line| line.contains("open the page and enter the code"))
-        .unwrap();
+    let told = log.lines().find(|line| line.contains(" page=\"")).unwrap();
     assert!(code.code == 0, "{code:?} {told}");
     assert!(told.contains(code.out.trim()), "{code:?} {told}");
     assert!(told.contains(&server.url().await), "{code:?} {told}");

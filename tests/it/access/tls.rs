@@ -85,11 +85,9 @@ fn prints_addresses_that_can_be_opened(owner: impl Fn(&[&str]) -> Ended) {
     );
     assert!(invite.err.contains("TCP 7480"), "{invite:?}");
     let members = owner(&["members"]);
-    assert!(!members.err.contains("cannot reach"), "{members:?}");
-    assert!(
-        !owner(&["status"]).out.contains("this machine only"),
-        "{members:?}"
-    );
+    assert!(!members.err.contains("--listen"), "{members:?}");
+    let status = owner(&["status"]);
+    assert!(!status.out.contains("--listen"), "{status:?}");
 }
 
 /// An authority of a customer's.

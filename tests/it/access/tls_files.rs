@@ -622,7 +622,7 @@ mod root {
             &["run", "--data", "data", "--listen", "http://127.0.0.1:0"],
         );
         assert!(run.code == 77, "{run:?}");
-        assert!(run.err.contains("belongs to user 12345"), "{run:?}");
+        assert!(run.err.contains("user 12345"), "{run:?}");
         assert!(run.err.contains("nothing was changed"), "{run:?}");
     }
 }

@@ -430,10 +430,12 @@ async fn the_site_remembers_what_came_from_a_manifest_across_a_rollback_and_a_re
 
 #[tokio::test]
 async fn dropping_the_key_of_the_running_app_raises_an_alarm_and_add_keeps_other_keys() {
-    let (vendor, node, _device) = probe().await;
+    let (vendor, node, device) = probe().await;
     let owner = node.owner();
     Vendor::new().be_trusted_by(&owner).await;
-    until(&owner, "/v1/alarms", "would not start again", true).await;
+    until(&owner, "/v1/alarms", "app_failing", true).await;
+    until(&owner, "/v1/alarms", "config add update_keys", true).await;
+    assert_eq!(get(&device, "/app/version").await.status, 200);
     for _ in 0..2 {
         let mut add = command(
             &vendor.path(""),

@@ -147,7 +147,13 @@ async fn assert_reported_as_copy(copy: &Node, owner: &Client) {
         );
     }
     assert!(shell(copy, "ringfort status", 0).contains("ringfort promote"));
-    until(owner, "/settings/backups", "Promote this copy", true).await;
+    until(
+        owner,
+        "/settings/backups",
+        "action=\"/settings/backups/promote\"",
+        true,
+    )
+    .await;
     let (_, files) = bundle::unpacked(copy, json!({})).await;
     let documents: String = files
         .iter()

@@ -93,11 +93,11 @@ async fn the_buckets_of_an_app_are_neither_removed_nor_imported_over_until_it_is
     };
     let source =
         json!({ "from": "http://127.0.0.1:9/accounts.csv", "bucket": "accounts", "every": "1d" });
-    assert_refused(&import().await, 409, "holds the app's objects");
+    assert_refused(&import().await, 409, "--bucket accounts --replace");
     assert_refused(
         &ask(&owner, "PUT", "sources/s", source).await,
         409,
-        "holds the app's objects",
+        "--bucket accounts --replace",
     );
     assert_eq!(account(&owner, "a", "add", 0).await, 500);
 
@@ -382,7 +382,7 @@ async fn a_damaged_file_a_cancelled_command_and_a_kill_leave_the_present_content
         until_alarm(&owner, "restore_unfinished", true).await;
 
         let refusal = ask(&owner, "DELETE", "buckets/meters", Value::Null).await;
-        assert_refused(&refusal, 409, "keep the present content");
+        assert_refused(&refusal, 409, "ringfort bucket rm ");
         assert_eq!(
             call(
                 &owner,
@@ -458,11 +458,7 @@ async fn a_bucket_is_not_replaced_while_an_absent_machine_could_acknowledge_writ
         (replace(&owner, "safe", &file).await.status == 200).then_some(())
     })
     .await;
-    assert_refused(
-        &replace(&owner, "quick", &file).await,
-        422,
-        "`n3` cannot be reached",
-    );
+    assert_refused(&replace(&owner, "quick", &file).await, 422, "`n3`");
     assert_eq!(get(&owner, "kv/quick/k").await, "present");
 }
 
@@ -499,7 +495,7 @@ async fn a_backup_that_one_machine_lists_is_restored_at_any_machine_and_in_the_c
         request.clone(),
     )
     .await;
-    assert_refused(&missing, 404, "no machine lists this backup");
+    assert_refused(&missing, 404, "`ringfort backups`");
     ask(&other, "PUT", "kv/l/stray", json!(1)).await;
     let report = ask(&other, "POST", &format!("backups/{name}/restore"), request).await;
     assert_eq!(report.status, 200, "{report:?}");
@@ -548,6 +544,12 @@ async fn a_backup_that_one_machine_lists_is_restored_at_any_machine_and_in_the_c
     )
     .await;
     assert_eq!(started.status, 303, "{started:?}");
-    until(&first, "/settings/backups/progress", "is restored", true).await;
+    until(
+        &first,
+        "/settings/backups/progress",
+        "class=\"notice ok\"",
+        true,
+    )
+    .await;
     assert_eq!(values(&first, "l").await, saved);
 }

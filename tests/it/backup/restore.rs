@@ -243,10 +243,9 @@ async fn a_backup_that_was_unpacked_or_compressed_again_gives_the_same_values() 
     }
     let all_into_one = ask(&owner, "POST", "/v1/restore?as=one", file).await;
     assert!(all_into_one.status == 422, "{all_into_one:?}");
-    assert!(
-        all_into_one.text().contains("needs the bucket"),
-        "{all_into_one:?}"
-    );
+    for option in ["`--as`", "`--bucket`"] {
+        assert!(all_into_one.text().contains(option), "{all_into_one:?}");
+    }
 }
 
 /// Returns when the restore has ended and the device has written [`LAST`], which it never finds

@@ -61,7 +61,9 @@ async fn a_backup_brings_everything_into_a_new_cluster_and_one_bucket_into_a_run
 
     let again = ask(&there, "POST", "/v1/restore", file.clone()).await;
     assert!(again.problem().0 == 422, "{again:?}");
-    assert!(again.text().contains("has buckets already"), "{again:?}");
+    for fact in ["`l`", "`--bucket`"] {
+        assert!(again.text().contains(fact), "{again:?}");
+    }
     let missing = ask(&there, "POST", "/v1/restore?bucket=x", file.clone()).await;
     assert!(missing.text().contains("`empty`, `l`, `s`"), "{missing:?}");
     std::fs::write(
@@ -130,9 +132,10 @@ async fn a_file_that_is_no_whole_backup_changes_nothing() {
         let refused = ask(&owner, "POST", "/v1/restore?bucket=l&as=new", file).await;
         assert!(refused.problem().0 == 422, "{why}: {refused:?}");
         assert!(refused.text().contains(why), "{why}: {refused:?}");
-        assert!(
-            refused.text().contains("nothing was changed"),
-            "{refused:?}"
+        assert_eq!(
+            ask(&owner, "GET", "/v1/buckets/new", "").await.status,
+            404,
+            "{why}"
         );
     }
     assert_eq!(

@@ -113,7 +113,7 @@ async fn the_manual_uploads_through_faults_and_a_new_cluster_restores_by_command
     objects::until(
         &new.owner(),
         "/settings/backups/progress",
-        "is restored",
+        "class=\"notice ok\"",
         true,
     )
     .await;

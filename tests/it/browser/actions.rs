@@ -33,22 +33,30 @@ async fn house() -> House {
     house
 }
 
+/// Waits for the page that shows the success message with this key.
+pub(super) async fn until_done(browser: &Browser, key: &str) {
+    let script = format!(
+        "return new URLSearchParams(location.search).get('done') === '{key}' \
+         && document.querySelector('div.notice.ok')?.checkVisibility()"
+    );
+    browser.until(&format!("done={key}"), &script).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bucket_and_its_values_live_and_die_by_clicks() {
     let house = house().await;
     let browser = &house.browser;
     house.go("/data").await;
-    browser.shows("There is no bucket yet").await;
-    browser.click("a.primary:text(Make a bucket)").await;
+    browser.click(".empty a[href='/data/new']").await;
 
     // The wizard says what the answers mean before it makes anything.
     browser.fill("#name", "meters").await;
-    browser
-        .click("label:text(Yes, devices send it again)")
-        .await;
-    browser.click("button:text(Show what that means)").await;
+    browser.click("label:has([name=loss][value=yes])").await;
+    browser.click("#questions button:not([formaction])").await;
     browser.shows("on the disk of one of 3 machines").await;
-    browser.click("button:text(Make this bucket)").await;
+    browser
+        .click("#questions button[formaction='/data/new']")
+        .await;
     browser
         .until(
             "the bucket's page",
@@ -57,7 +65,7 @@ async fn a_bucket_and_its_values_live_and_die_by_clicks() {
         .await;
 
     // A value goes in, is shown, is changed, and is what a program reads.
-    browser.click("a:text(New key)").await;
+    browser.click("a[href='/data/meters/new']").await;
     browser.fill("#key", "device-1").await;
     browser.fill("#value", "{\"volt\": 230}").await;
     browser.fill("#content-type", "application/json").await;
@@ -82,8 +90,8 @@ async fn a_bucket_and_its_values_live_and_die_by_clicks() {
         )
         .await;
     browser.click("#keys a:text(device-1)").await;
-    browser.click("summary:text(Delete this key)").await;
-    browser.click("button.danger:text(Delete it)").await;
+    browser.click("#removal summary").await;
+    browser.click("#removal button.danger").await;
     browser
         .until(
             "the way back",
@@ -98,19 +106,20 @@ async fn a_bucket_and_its_values_live_and_die_by_clicks() {
     house.go("/data/meters/about").await;
     browser.open_form("remove").await;
     browser.fill("#remove-name", "metres").await;
+    browser.click("#remove button.danger").await;
     browser
-        .click("button.danger:text(Remove this bucket)")
+        .until(
+            "the name to type",
+            "return document.querySelector('#refusal code')?.innerText === 'meters'",
+        )
         .await;
-    browser.shows("to confirm; nothing was changed").await;
     let complaints = browser.complaints().await;
     assert!(
         complaints.iter().all(|line| line.contains("status of 422")),
         "{complaints:#?}"
     );
     browser.fill("#remove-name", "meters").await;
-    browser
-        .click("button.danger:text(Remove this bucket)")
-        .await;
+    browser.click("#remove button.danger").await;
     browser
         .shows("The bucket meters and all its data are removed")
         .await;
@@ -149,18 +158,20 @@ async fn several_values_are_kept_or_merged_by_clicks() {
     }
     house.go("/data/shared/key?k=kept").await;
     browser.shows("2 values, written at the same time").await;
-    browser.click("summary:text(Keep this)").await;
-    browser.click("button:text(Keep only this value)").await;
+    browser
+        .click("details:has(button[form=keep]) > summary")
+        .await;
+    browser.click("button[form=keep]").await;
     browser
         .until(
             "one value",
-            "return !document.body.innerText.includes('2 values')",
+            "return !document.querySelector('.values.several')",
         )
         .await;
     assert!(["by the first", "by the second"].contains(&house.value("shared/kept").await.as_str()));
 
     house.go("/data/shared/key?k=merged").await;
-    browser.click("a:text(Merge by hand from this)").await;
+    browser.click(".values.several a[href$='#edit']").await;
     browser.fill("#value", "by both").await;
     browser
         .click("button:text(Save, replacing all of them)")
@@ -209,7 +220,7 @@ async fn keys_go_where_they_are_said_to_go() {
             "return document.getElementById('shortcuts').open",
         )
         .await;
-    browser.shows("Keyboard shortcuts").await;
+    assert!(browser.has("#shortcuts-title").await);
     browser.keys("\u{e00c}").await;
     browser
         .until(
@@ -342,7 +353,10 @@ async fn live_figures_pause_go_stale_and_come_back() {
     // The verdict is no longer today's, and says so; and nothing touches the button.
     house
         .browser
-        .shows("This page has not been updated since")
+        .until(
+            "the warning",
+            "return document.querySelector(`#outdated`)?.checkVisibility()",
+        )
         .await;
     for theme in THEMES {
         house.browser.prefers(theme).await;
@@ -381,11 +395,13 @@ async fn everything_works_without_script() {
     browser.script(false).await;
     house.go("/").await;
     browser.click("nav a:text(Data)").await;
-    browser.click("a.primary:text(Make a bucket)").await;
+    browser.click(".empty a[href='/data/new']").await;
     browser.fill("#name", "plain").await;
-    browser.click("button:text(Show what that means)").await;
-    browser.click("button:text(Make this bucket)").await;
-    browser.click("a:text(New key)").await;
+    browser.click("#questions button:not([formaction])").await;
+    browser
+        .click("#questions button[formaction='/data/new']")
+        .await;
+    browser.click("a[href='/data/plain/new']").await;
     browser.fill("#key", "k").await;
     browser.fill("#value", "without script").await;
     browser.click("button:text(Save)").await;

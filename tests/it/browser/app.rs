@@ -55,7 +55,12 @@ async fn an_app_is_deployed_rolled_back_and_removed() {
     browser.click("#removal summary").await;
     browser.fill("#confirm", "metering").await;
     browser.click("#remove").await;
-    browser.shows("No app yet").await;
+    browser
+        .until(
+            "no app",
+            "return document.querySelector(`.empty a[href$='/guides/apps']`)?.checkVisibility()",
+        )
+        .await;
     inspector.done("app");
 }
 

@@ -60,7 +60,7 @@ async fn a_react_app_keeps_its_deep_links_and_the_scripts_of_an_older_tab() {
     browser.go(&format!("{pages}{DEEP_LINK}")).await;
     browser.fill("#name", "clerk").await;
     browser.fill("#password", PASSWORD).await;
-    browser.click("button:text(Sign in)").await;
+    browser.click("form:has(#password) button").await;
     browser.shows("Order 7 in version 1").await;
     assert_eq!(browser.here().await, DEEP_LINK);
 

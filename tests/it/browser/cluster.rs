@@ -7,6 +7,7 @@ use std::path::Path;
 use ringfort::diagnostics::logs;
 use serde_json::{Value, json};
 
+use super::actions::until_done;
 use crate::support::browser::driver::Browser;
 use crate::support::browser::house::{PASSWORD, sign_in};
 use crate::support::browser::inspect::{Inspector, all_views};
@@ -153,23 +154,23 @@ async fn press_every_button(inspector: &mut Inspector, browser: &Browser, url: &
     browser.prefers("light").await;
     browser.go(&format!("{url}/ring")).await;
     browser.click("#resume").await;
-    browser.shows("Copying goes on.").await;
+    until_done(browser, "resumed").await;
     browser.click("#pause-form summary").await;
     browser.fill("#why", "once more").await;
     browser.click("#pause-transfers").await;
     browser.shows("once more").await;
     browser.click("#resume").await;
-    browser.shows("Copying goes on.").await;
+    until_done(browser, "resumed").await;
     browser.click("#stage-plan").await;
-    browser.shows("There is a plan now.").await;
+    until_done(browser, "staged").await;
     inspector.state(browser, "3-ring-plan").await;
     browser.size(1440, 900).await;
     browser.click("#clear-plan").await;
-    browser.shows("The plan is dropped.").await;
+    until_done(browser, "cleared").await;
     browser.go(&format!("{url}/members")).await;
     browser.click("#machine-2").await;
-    browser.click("button:text(Let devices use it again)").await;
-    browser.shows("It takes devices again.").await;
+    browser.click("form[action$='/undrain'] button").await;
+    until_done(browser, "undrained").await;
     browser.open_form("drain").await;
     browser.fill("#reason", "from the console").await;
     browser.click("button:text(Drain)").await;
@@ -179,7 +180,7 @@ async fn press_every_button(inspector: &mut Inspector, browser: &Browser, url: &
     // It was there a moment ago.
     browser.click("#invite-gone").await;
     browser
-        .click("#replace button:text(Make the command)")
+        .click("#replace form[action$='/invite'] button")
         .await;
     browser.shows("ringfort run --join").await;
     inspector.state(browser, "3-member-invite").await;
@@ -250,12 +251,10 @@ async fn grow_to_nine(
     browser.size(1440, 900).await;
     browser.go(&format!("{url}/members/9")).await;
     browser.click("#remove summary").await;
-    browser
-        .click("#remove label:text(It never comes back)")
-        .await;
+    browser.click("label:has(#remove-gone)").await;
     browser.fill("#remove-name", "n9").await;
-    browser.click("#remove button:text(Remove it)").await;
-    browser.shows("The machine is removed").await;
+    browser.click("#remove button.danger").await;
+    until_done(browser, "removed").await;
     eventually("eight are left", async || {
         (get(&nodes[3], "/v1/members").await["members"]
             .as_array()
@@ -289,7 +288,7 @@ async fn a_cluster_in_trouble_is_legible_with_three_and_with_nine_machines_and_e
         .await;
     other.click("#leave summary").await;
     other.fill("#leave-name", "n8").await;
-    other.click("#leave button:text(Take it out)").await;
+    other.click("#leave button.danger").await;
     other
         .shows("Leave it running until it is gone from the list.")
         .await;

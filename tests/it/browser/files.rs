@@ -1,5 +1,6 @@
 //! A person creates a file bucket, and uploads, downloads and deletes a file.
 
+use super::actions::until_done;
 use crate::support::browser::house::House;
 use crate::support::browser::inspect::Inspector;
 use crate::support::call;
@@ -15,22 +16,26 @@ async fn a_file_is_uploaded_listed_downloaded_and_deleted() {
     browser.fill("#name", "firmware").await;
     browser.click("input[value=file]").await;
     browser.click("main button.primary").await;
-    browser.shows("There is no file yet").await;
+    browser
+        .until(
+            "the empty bucket",
+            "return document.querySelector(`.empty a[href$='/guides/files']`)?.checkVisibility()",
+        )
+        .await;
 
     let dir = tempfile::tempdir().unwrap();
     let image = dir.path().join("zähler 1.img");
     std::fs::write(&image, "x".repeat(3_000_000)).unwrap();
     browser.open_form("upload").await;
     browser.fill("#key", "1/").await;
-    for (digest, said) in [
-        ("0".repeat(64), "not the digest that it named"),
-        (String::new(), "The file is stored."),
-    ] {
+    for digest in ["0".repeat(64), String::new()] {
         browser.fill("#sha256", &digest).await;
         browser.upload("#file", &image).await;
         browser.click("#send").await;
-        browser.shows(said).await;
-        if !digest.is_empty() {
+        if digest.is_empty() {
+            until_done(browser, "stored").await;
+        } else {
+            browser.shows("not the digest that it named").await;
             inspector.shown_refusal(browser, "files-refused").await;
             browser.size(1440, 900).await;
         }
@@ -58,7 +63,7 @@ async fn a_file_is_uploaded_listed_downloaded_and_deleted() {
     browser.size(1440, 900).await;
     browser.click("tbody summary").await;
     browser.click("tbody button").await;
-    browser.shows("The file is deleted.").await;
+    until_done(browser, "deleted").await;
     assert!(!browser.text().await.contains("zähler"));
     assert_eq!(
         call(&owner, "GET", "/v1/audit", &[], "")

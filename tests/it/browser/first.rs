@@ -58,11 +58,13 @@ async fn from_the_first_command_to_ones_own_value_takes_few_clicks() {
     browser.size(1440, 900).await;
     browser.go(console).await;
     browser.click("nav a:text(Data)").await;
-    browser.click("a:text(New bucket)").await;
+    browser.click(".title a[href='/data/new']").await;
     browser.fill("#name", "mine").await;
-    browser.click("button:text(Show what that means)").await;
-    browser.click("button:text(Make this bucket)").await;
-    browser.click("a:text(New key)").await;
+    browser.click("#questions button:not([formaction])").await;
+    browser
+        .click("#questions button[formaction='/data/new']")
+        .await;
+    browser.click("a[href='/data/mine/new']").await;
     browser.fill("#key", "greeting").await;
     browser.fill("#value", "my own value").await;
     browser.click("button:text(Save)").await;

@@ -53,7 +53,7 @@ async fn a_new_bucket_is_the_one_in_the_form_and_not_the_one_that_was_explained(
     house.go("/data/new").await;
     browser.fill("#name", "first").await;
     browser.fill("#ttl", "10m").await;
-    browser.click("button:text(Show what that means)").await;
+    browser.click("#questions button:not([formaction])").await;
     browser.shows("ringfort bucket create first").await;
 
     browser.fill("#name", "second").await;

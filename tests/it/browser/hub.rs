@@ -88,7 +88,12 @@ async fn an_admin_sends_a_requested_bundle_and_installs_an_offer() {
     hub.request_bundle("north", MARKUP).await;
 
     house.sign_in().await;
-    browser.shows("See the request").await;
+    browser
+        .until(
+            "the request",
+            "return document.querySelector(`#from-vendor a[href='/support']`)?.checkVisibility()",
+        )
+        .await;
     let mut inspector = Inspector::new();
     inspector.state(browser, "overview-with-banner").await;
     browser.click("#from-vendor a[href='/support']").await;

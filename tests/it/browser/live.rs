@@ -67,7 +67,10 @@ async fn an_update_keeps_focus_selection_and_input_and_its_absence_is_shown() {
     house.stop();
     house
         .browser
-        .shows("This page has not been updated since")
+        .until(
+            "the warning",
+            "return document.querySelector(`#outdated`)?.checkVisibility()",
+        )
         .await;
 }
 

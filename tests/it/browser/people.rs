@@ -3,6 +3,7 @@
 use hyper::Method;
 use serde_json::Value;
 
+use super::actions::until_done;
 use crate::support::browser::driver::Browser;
 use crate::support::browser::house::{House, KEEPER, PASSWORD};
 use crate::support::browser::inspect::Inspector;
@@ -15,12 +16,12 @@ async fn quiet(browser: &Browser) {
 async fn sign_in(browser: &Browser, name: &str, password: &str) {
     browser.fill("#name", name).await;
     browser.fill("#password", password).await;
-    browser.click("button:text(Sign in)").await;
+    browser.click("form:has(#password) button").await;
 }
 
 async fn sign_out(browser: &Browser) {
     browser.click("#menu summary").await;
-    browser.click("#menu button:text(Sign out)").await;
+    browser.click("form[action='/sign-out'] button").await;
     browser
         .until("outside", "return location.pathname === '/sign-in'")
         .await;
@@ -39,15 +40,18 @@ async fn the_first_run_asks_for_the_claim_code_and_closes_behind_the_first_user(
         .unwrap();
     browser.size(1440, 900).await;
     house.go("/").await;
-    browser.shows("has no users yet").await;
+    browser
+        .until(
+            "the claim",
+            "return document.querySelector(`form[action='/claim']`)?.checkVisibility()",
+        )
+        .await;
 
     browser.fill("#code", "AAAA-AAAA-AAAA-AAAA").await;
     browser.fill("#name", "ann").await;
     browser.fill("#password", PASSWORD).await;
     browser.fill("#again", PASSWORD).await;
-    browser
-        .click("button:text(Make this user and sign in)")
-        .await;
+    browser.click("form[action='/claim'] button").await;
     browser
         .until(
             "a refusal",
@@ -62,9 +66,7 @@ async fn the_first_run_asks_for_the_claim_code_and_closes_behind_the_first_user(
     browser.fill("#code", code["code"].as_str().unwrap()).await;
     browser.fill("#password", PASSWORD).await;
     browser.fill("#again", PASSWORD).await;
-    browser
-        .click("button:text(Make this user and sign in)")
-        .await;
+    browser.click("form[action='/claim'] button").await;
     browser
         .until("the overview", "return location.pathname === '/'")
         .await;
@@ -103,7 +105,12 @@ async fn a_password_lets_in_to_where_somebody_wanted_to_go_and_a_wrong_one_does_
     let browser = &house.browser;
     browser.size(1440, 900).await;
     house.go("/data/things?prefix=a").await;
-    browser.shows("Sign in to").await;
+    browser
+        .until(
+            "the sign-in",
+            "return document.querySelector(`form[action='/sign-in']`)?.checkVisibility()",
+        )
+        .await;
     sign_in(browser, KEEPER, "not the password").await;
     browser
         .until(
@@ -124,7 +131,12 @@ async fn a_password_lets_in_to_where_somebody_wanted_to_go_and_a_wrong_one_does_
         .await;
     sign_out(browser).await;
     house.go("/data").await;
-    browser.shows("Sign in to").await;
+    browser
+        .until(
+            "the sign-in",
+            "return document.querySelector(`form[action='/sign-in']`)?.checkVisibility()",
+        )
+        .await;
     quiet(browser).await;
 }
 
@@ -142,7 +154,7 @@ async fn an_admin_adds_changes_and_removes_people() {
     browser.click("label:text(data)").await;
     browser.fill("#password", PASSWORD).await;
     browser.fill("#again", PASSWORD).await;
-    browser.click("button:text(Add user)").await;
+    browser.click("form[action='/settings/users'] button").await;
     browser
         .until(
             "the user's page",
@@ -162,14 +174,14 @@ async fn an_admin_adds_changes_and_removes_people() {
     browser.open_form("new-password").await;
     browser.fill("#password", "another fine morning").await;
     browser.fill("#again", "another fine morning").await;
-    browser.click("button:text(Change password)").await;
+    browser.click("form[action$='/password'] button").await;
     browser
         .until(
             "it is said",
             "return location.search.includes('done=password')",
         )
         .await;
-    browser.click("button:text(Make a link)").await;
+    browser.click("form[action$='/link'] button").await;
     let link = browser
         .until(
             "the link",
@@ -191,14 +203,14 @@ async fn an_admin_adds_changes_and_removes_people() {
     house.go("/").await;
     sign_out(browser).await;
     browser.go(link).await;
-    assert!(!browser.text().await.contains("All is well"), "works once");
+    assert!(!browser.has("#verdict").await, "works once");
     browser.complaints().await;
 
     house.sign_in().await;
     house.go("/settings/users/bob").await;
     browser.click("summary:text(Remove)").await;
-    browser.click("button.danger:text(Remove user)").await;
-    browser.shows("The user is removed").await;
+    browser.click("#removal button.danger").await;
+    until_done(browser, "removed").await;
     let users = house
         .node
         .owner()
@@ -253,7 +265,7 @@ async fn a_token_is_shown_once_works_and_is_removed() {
     browser.open_form("make").await;
     browser.fill("#name", "meters").await;
     browser.click("label:text(data)").await;
-    browser.click("button:text(Make token)").await;
+    browser.click("#make button.primary").await;
     let secret = browser
         .until(
             "the secret",
@@ -276,9 +288,11 @@ async fn a_token_is_shown_once_works_and_is_removed() {
     assert!(!source.as_str().unwrap().contains(&secret), "shown once");
 
     browser.size(1440, 900).await;
-    browser.click("main a:text(Remove meters)").await;
-    browser.click("button.danger:text(Remove token)").await;
-    browser.shows("The token is removed").await;
+    browser
+        .click("a[href^='/settings/tokens/']:text(meters)")
+        .await;
+    browser.click("form[action$='/remove'] button").await;
+    until_done(browser, "removed").await;
     assert_eq!(
         call(&works, "GET", "/v1/buckets", &[], "").await.status,
         401
@@ -313,12 +327,17 @@ async fn everyone_changes_their_own_password() {
     browser.size(1440, 900).await;
     house.go("/sign-in").await;
     sign_in(browser, "kim", PASSWORD).await;
-    browser.shows("You are not allowed to do this").await;
+    browser.shows("forbidden").await;
     inspector.shown_refusal(browser, "nothing-open").await;
     browser.size(1440, 900).await;
     browser.click("#menu summary").await;
-    browser.click("#menu a:text(Your password)").await;
-    browser.shows("The password of kim").await;
+    browser.click("#menu a[href='/settings/password']").await;
+    browser
+        .until(
+            "kim's form",
+            "return document.querySelector('#change bdi')?.innerText === 'kim'",
+        )
+        .await;
     inspector.state(browser, "password-of-a-device").await;
 
     browser.size(1440, 900).await;
@@ -326,19 +345,24 @@ async fn everyone_changes_their_own_password() {
         browser.fill("#current", current).await;
         browser.fill("#password", "another fine morning").await;
         browser.fill("#again", "another fine morning").await;
-        browser.click("button:text(Change password)").await;
+        browser.click("form[action$='/password'] button").await;
     };
     fill("not it at all").await;
-    browser.shows("The current password is not right").await;
+    browser
+        .until(
+            "the refusal",
+            "return document.querySelector(`#current[aria-invalid]`)?.checkVisibility()",
+        )
+        .await;
     inspector.shown_refusal(browser, "password-wrong").await;
     browser.size(1440, 900).await;
     fill(PASSWORD).await;
-    browser.shows("Your password is changed").await;
+    until_done(browser, "changed").await;
     inspector.state(browser, "password-changed").await;
     inspector.done("password");
     sign_out(browser).await;
     sign_in(browser, "kim", "another fine morning").await;
-    browser.shows("You are not allowed to do this").await;
+    browser.shows("forbidden").await;
     let posts = browser.posts().await;
     assert!(
         posts.iter().any(|post| post == "/settings/password"),

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use super::actions::until_done;
 use crate::support::browser::house::House;
 use crate::support::browser::inspect::Inspector;
 use crate::support::queues::{report, take};
@@ -21,11 +22,12 @@ async fn a_job_is_put_dies_with_its_error_and_is_retried() {
     browser.open_form("put").await;
     browser.fill("#value", "<b>open</b>").await;
     browser.fill("#group", "tür 7").await;
-    for (ttl, said) in [("60", "has no unit"), ("1h", "The job is in the queue.")] {
-        browser.fill("#ttl", ttl).await;
-        browser.click("#send").await;
-        browser.shows(said).await;
-    }
+    browser.fill("#ttl", "60").await;
+    browser.click("#send").await;
+    browser.shows("has no unit").await;
+    browser.fill("#ttl", "1h").await;
+    browser.click("#send").await;
+    until_done(browser, "put").await;
     assert!(
         browser
             .complaints()

@@ -1,5 +1,6 @@
 //! A person finds a refused state, compares it with the present one, restores it, and frees an id.
 
+use super::actions::until_done;
 use crate::support::browser::house::House;
 use crate::support::browser::inspect::Inspector;
 use crate::support::call;
@@ -35,7 +36,7 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
     browser.shows("nothing was restored").await;
     house.go(page).await;
     browser.click(restore).await;
-    browser.shows("The state is restored").await;
+    until_done(browser, "restore").await;
     assert!(
         call(
             &owner,
@@ -50,7 +51,7 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
     );
     browser.click(".value summary").await;
     browser.click("button[form=discard]").await;
-    browser.shows("The refused state is discarded.").await;
+    until_done(browser, "discard").await;
     assert!(!browser.text().await.contains("newer-state"));
 
     house.go("/data/devices").await;
@@ -65,7 +66,7 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
     browser.click("main a:text(dev-4711)").await;
     browser.open_form("freeing").await;
     browser.click("#free").await;
-    browser.shows("The id is free.").await;
+    until_done(browser, "free").await;
     assert!(
         call(&owner, "GET", "/v1/register/devices/dev-4711", &[], "")
             .await

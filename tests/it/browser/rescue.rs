@@ -26,14 +26,14 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
     browser.go(&at("/crashes")).await;
     browser.fill("#name", "ann").await;
     browser.fill("#password", "not it at all").await;
-    browser.click("button:text(Sign in)").await;
+    browser.click("form:has(#password) button").await;
     browser.shows("is not right").await;
     inspector
         .shown_refusal(&browser, "rescue-sign-in-wrong")
         .await;
     browser.size(1440, 900).await;
     browser.fill("#password", PASSWORD).await;
-    browser.click("button:text(Sign in)").await;
+    browser.click("form:has(#password) button").await;
     browser
         .until("where it began", "return location.pathname === '/crashes'")
         .await;
@@ -72,17 +72,16 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
 
     browser.size(1440, 900).await;
     browser.go(&at("/disk")).await;
-    browser
-        .click("button:text(Read and check everything)")
-        .await;
+    browser.click("form[action='/disk'] button").await;
     // A reload before the response would cancel the form's request.
     browser
         .until(
             "the check",
-            "return /were read in|It is being read/.test(document.body.innerText)",
+            "return !!document.querySelector('[aria-labelledby=all] .facts')",
         )
         .await;
-    while !browser.text().await.contains("were read in") {
+    let finished_check = "[aria-labelledby=all]:not(:has(p.state)) .facts";
+    while !browser.has(finished_check).await {
         browser.go(&at("/disk")).await;
     }
     inspector.state(&browser, "rescue-disk-read").await;
@@ -101,11 +100,16 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
     // Without script, as it works anywhere.
     browser.script(false).await;
     browser.go(&at("/")).await;
-    browser.click("button:text(Start again now)").await;
+    browser.click("form[action='/again'] button").await;
     patient.node.get_ready().await;
     browser.script(true).await;
     browser.go(&at("/")).await;
-    browser.shows("Sign in to").await;
+    browser
+        .until(
+            "the sign-in",
+            "return document.querySelector(`form[action='/sign-in']`)?.checkVisibility()",
+        )
+        .await;
     assert!(
         !browser.text().await.contains("RESCUE"),
         "the console of a machine that runs"

@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use super::actions::until_done;
 use crate::support::browser::driver::Browser;
 use crate::support::browser::house::sign_in;
 use crate::support::browser::inspect::Inspector;
@@ -39,7 +40,7 @@ async fn set_up_backups_and_mail(browser: &Browser, inspector: &mut Inspector, s
     look(inspector, browser, "setup-backups").await;
 
     browser.click("nav a:text(Overview)").await;
-    browser.click("a:text(Set up alarm mail)").await;
+    browser.click(".first-steps a[href='/settings/mail']").await;
     for (key, value) in site.mail_settings() {
         browser.fill(&format!("#{key}"), &value).await;
     }
@@ -56,15 +57,15 @@ async fn create_a_task_and_change_a_bucket(browser: &Browser, inspector: &mut In
     browser.fill("#name", "nightly").await;
     browser.fill("#cron", "0 2 * * *").await;
     browser.click("#save").await;
-    browser.shows("The task is created.").await;
+    until_done(browser, "create").await;
     browser.open_form("definition").await;
     browser.fill("#zone", "Europe/Stockholm").await;
     browser.click("#save").await;
-    browser.shows("The task is saved.").await;
+    until_done(browser, "change").await;
 
     browser.click("nav a:text(Overview)").await;
     browser.fill("#first-bucket", "readings").await;
-    browser.click("button:text(Make bucket)").await;
+    browser.click("form:has(#first-bucket) button").await;
     browser.click("a[href='/data/readings/about']").await;
     browser.click("#change summary").await;
     browser.fill("#ttl", "30d").await;
@@ -104,10 +105,10 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
     passes_on(&browser, "support", 3).await;
     browser.click("nav a:text(Diagnostics)").await;
     browser.click("nav a:text(Support)").await;
-    browser.click("button:text(Make the file)").await;
+    browser.click("form[action='/support'] button").await;
     browser.shows("It goes to support@vendor.example").await;
     look(&mut inspector, &browser, "setup-support").await;
-    browser.click("button:text(Send it to your vendor)").await;
+    browser.click("form[action='/support/send'] button").await;
     assert_eq!(
         eventually("the bundle", async || site.mails("bundle").pop()).await["to"],
         "support@vendor.example"
@@ -116,7 +117,7 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
 
     browser.click("nav a:text(Machines)").await;
     browser.open_form("inviting").await;
-    browser.click("button:text(Make the commands)").await;
+    browser.click("#invite button").await;
     let line = browser
         .until(
             "the command",
@@ -156,7 +157,7 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
         .await;
     browser.click("#removal summary").await;
     browser.click("#remove").await;
-    browser.shows("The task is removed.").await;
+    until_done(&browser, "remove").await;
     assert_eq!(
         get(&nodes[1], "/v1/tasks").await["tasks"],
         Value::Array(Vec::new())

@@ -505,7 +505,7 @@ async fn local_ways_in_stay_open(house: &House, manual: &str) {
     browser.shows("sign-on does not work now").await;
     browser.fill("#name", KEEPER).await;
     browser.fill("#password", PASSWORD).await;
-    browser.click("button:text(Sign in)").await;
+    browser.click("form:has(#password) button").await;
     browser
         .until(
             "the wanted page",

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::actions::until_done;
 use crate::support::api::get;
 use crate::support::browser::house::House;
 use crate::support::browser::inspect::Inspector;
@@ -78,16 +79,14 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     browser.click("#more summary").await;
     browser.fill("#keep", "2d").await;
     browser.click("#save").await;
-    browser.shows("The sink is saved.").await;
+    until_done(browser, "change").await;
     assert_eq!(get(&owner, "sinks/erp").await["definition"]["keep"], "2d");
     receiver.answer_with(503);
     house.put("orders/4713", "application/json", "1").await;
     browser.shows("503").await;
 
     browser.click("#removal summary").await;
-    browser
-        .click("label:text(Accept the loss of waiting and parked changes)")
-        .await;
+    browser.click("label:has([name=accept_loss])").await;
     browser.click("#remove").await;
     eventually("no sink", async || {
         (get(&owner, "sinks").await["sinks"] == Value::Array(Vec::new())).then_some(())

@@ -176,7 +176,7 @@ async fn tokens_are_made_listed_and_removed() {
     let last = cli(&["user", "rm", "ann"]);
     assert!(last.code == 65, "{last:?}");
     assert!(last.err.contains("(last_admin,"), "{last:?}");
-    assert!(last.err.contains("nothing was changed"), "{last:?}");
+    good(cli(&["user", "show", "ann"]));
     // Its owner may: through the control socket nobody is locked out.
     let owner = [("RINGFORT_DATA", node.data.to_str().unwrap())];
     let mut by_owner = command(dir.path(), &["user", "rm", "ann"]);
@@ -501,8 +501,9 @@ async fn dev_serves_the_real_data_and_goes_on_where_it_stopped() {
         printed.contains("serving"),
         "it makes the first user itself"
     );
+    // Only the line with the claim code has this field.
     assert!(
-        !printed.contains("no user is here yet"),
+        !printed.contains(" page=\""),
         "it makes the first user itself"
     );
     assert_describes_one_node(&dev, &document);

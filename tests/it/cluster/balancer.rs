@@ -281,7 +281,7 @@ async fn a_new_tokens_secret_is_shown_once_although_the_redirect_reaches_other_m
     )
     .await;
     let (list, _) = follow(&browser, reload).await;
-    assert!(list.text().contains("All tokens"), "{}", list.text());
+    assert!(list.text().contains("id=\"tokens\""), "{}", list.text());
     assert!(!list.text().contains(secret), "{}", list.text());
 }
 

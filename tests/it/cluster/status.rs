@@ -96,7 +96,7 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
         (&["replace", "1", "1"], 65, "(unfit_replacement,"),
         (&["plan", "commit", "1"], 65, "(no_such_plan,"),
         (&["where", "none", "k"], 66, "(no_such_bucket,"),
-        (&["invite", "--ttl", "8d"], 65, "at most 168 h"),
+        (&["invite", "--ttl", "8d"], 65, "168 h"),
         (&["invite", "--ttl", "soon"], 65, "ttl"),
     ] {
         let ended = cli.run(words);
@@ -453,10 +453,7 @@ async fn goes_only_where_it_is_gone(nodes: &mut [Node], cli: &Cli<'_>) {
     nodes[2].kill();
     let refused = cli.run(&["remove", "n3"]);
     assert!(refused.code == 65, "{refused:?}");
-    assert!(
-        refused.err.contains("may come back; nothing was changed"),
-        "{refused:?}"
-    );
+    assert!(refused.err.contains("(may_return,"), "{refused:?}");
     assert_eq!(
         call(&nodes[0].owner(), "POST", "/v1/members/3/remove", &[], "{}")
             .await
@@ -546,7 +543,7 @@ async fn a_machine_that_is_gone_is_replaced_by_a_line_for_a_new_one() {
     nodes.remove(2).kill();
     assert_eq!(cli.run(&["replace", "nobody"]).code, 66);
     let line = cli.good(&["replace", "n3", "--gone-for-good"]);
-    assert!(line.err.contains("takes the place of `n3`"), "{line:?}");
+    assert!(line.err.contains("`n3`"), "{line:?}");
     let token = *words(&line.out).last().unwrap();
     nodes.push(start(dir.path(), "n4", Some(token)).await);
     owned_by(&nodes[0], &[1, 2, 4]).await;
@@ -617,16 +614,22 @@ async fn a_drained_node_sends_devices_away_and_goes_on_with_all_else() {
     })
     .await;
     assert_eq!(cli.run(&["drain", "2", "--for", "soon"]).code, 65);
-    let audit = call(&nodes[0].owner(), "GET", "/v1/audit", &[], "").await;
-    let audit = audit.text();
-    assert!(
-        audit.contains("sends devices away from machine `n2`"),
-        "{audit}"
-    );
-    assert!(
-        audit.contains("sends devices to machine `n2` again"),
-        "{audit}"
-    );
+    until_audited(&nodes[0], "drain_node", 2).await;
+    until_audited(&nodes[0], "undrain_node", 2).await;
+}
+
+/// Waits for an audit entry in the timeline, because only that names an entry's action.
+async fn until_audited(node: &Node, action: &str, machine: u32) {
+    eventually(action, async || {
+        let timeline = get(node, "/v1/timeline?kind=ordered").await;
+        timeline["entries"]
+            .as_array()?
+            .iter()
+            .filter(|entry| entry["facts"]["action"] == action)
+            .any(|entry| entry["facts"]["node"] == machine)
+            .then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

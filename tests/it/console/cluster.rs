@@ -5,6 +5,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::forms::marked_field;
 use crate::support::console::{Browser, live, until_it_says};
 use crate::support::members::{cluster, get, invite, owned_by, start};
 use crate::support::timing::poll_fast;
@@ -18,13 +19,14 @@ fn between<'h>(html: &'h str, from: &str, to: &str) -> &'h str {
     rest.split(to).next().unwrap()
 }
 
-/// A change by a form, which leads to a page that says what was done.
+/// A change by a form, which leads to a page that says what was done. Returns that page's URL.
 async fn done(browser: &Browser, path: &str, fields: &[(&str, &str)]) -> String {
     let reply = browser.post(path, fields).await;
     assert_eq!(reply.status, 303, "{path}: {}", reply.text());
-    let page = browser.page(reply.header("location").unwrap()).await;
+    let location = reply.header("location").unwrap();
+    let page = browser.page(location).await;
     assert!(page.contains("class=\"notice ok\""), "{page}");
-    page
+    location.to_owned()
 }
 
 /// A change that is refused on its own page.
@@ -245,13 +247,13 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
     assert!(
         between(made.text(), "<code id=\"line-1\">", "</code>").starts_with("ringfort run --join ")
     );
-    let page = done(
+    let location = done(
         &olga,
         "/members/3/remove",
         &[("name", "n3"), ("gone", "yes")],
     )
     .await;
-    assert!(page.contains("The machine is removed"), "{page}");
+    assert!(location.contains("done=removed"), "{location}");
     eventually("nobody shows it", async || {
         (!olga.page("/members").await.contains("machine-3")
             && !ann.page("/members").await.contains("machine-3"))
@@ -285,7 +287,7 @@ async fn drain_and_undrain(first: &Node, olga: &Browser) {
     assert!(
         done(olga, "/members/1/drain", &drain)
             .await
-            .contains("Devices are asked to use other machines.")
+            .contains("done=drained")
     );
     eventually("the first says so itself", async || {
         (member(first, 0).await["serving"] == "draining").then_some(())
@@ -320,7 +322,7 @@ async fn assert_member_queries_are_checked(olga: &Browser) {
     assert!(
         olga.page("/members?find=nobody")
             .await
-            .contains("No machine found")
+            .contains("class=\"empty\"")
     );
 }
 
@@ -346,7 +348,11 @@ async fn assert_removal_needs_confirmation(olga: &Browser) {
             422,
         )
         .await;
-        assert!(page.contains("Type the machine&#39;s name"), "{page}");
+        assert_eq!(marked_field(&page), Some("name"), "{page}");
+        assert!(
+            between(&page, "id=\"refusal\"", "</p>").contains("<code>n3</code>"),
+            "{page}"
+        );
         assert!(page.contains("id=\"remove\" open"), "{page}");
     }
     // It was there a moment ago, so its name alone does not do.
@@ -376,12 +382,12 @@ async fn a_newcomer_takes_the_places_of_another_by_a_form_and_that_one_goes() {
         "{page}"
     );
     let page = refused(&olga, "/members/1/replace", &[("by", "")], 422).await;
-    assert!(page.contains("Choose a machine"), "{page}");
+    assert_eq!(marked_field(&page), Some("by"), "{page}");
     refused(&olga, "/members/1/replace", &[("by", "2")], 422).await;
     assert!(
         done(&olga, "/members/1/replace", &[("by", "2"), ("name", "n1")])
             .await
-            .contains("takes its place")
+            .contains("done=replaced")
     );
     owned_by(&nodes[1], &[2]).await;
     eventually("the first is gone", async || {
@@ -515,12 +521,21 @@ async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     })
     .await;
     assert!(page.contains("<strong>Nothing</strong>"), "{page}");
-    let audit = get(&nodes[1], "/v1/audit").await.to_string();
-    assert!(
-        audit.contains("pauses handoff on all machines until"),
-        "{audit}"
-    );
-    assert!(audit.contains("lets handoff go on"), "{audit}");
+    until_audited(&nodes[1], "pause_handoff").await;
+    until_audited(&nodes[1], "resume_handoff").await;
+}
+
+/// Waits for an audit entry in the timeline, because only that names an entry's action.
+async fn until_audited(node: &Node, action: &str) {
+    eventually(action, async || {
+        let timeline = get(node, "/v1/timeline?kind=ordered").await;
+        timeline["entries"]
+            .as_array()?
+            .iter()
+            .any(|entry| entry["facts"]["action"] == action)
+            .then_some(())
+    })
+    .await;
 }
 
 async fn fill_bucket(node: &Node) {
@@ -549,7 +564,7 @@ async fn fill_bucket(node: &Node) {
 async fn assert_pages_show_the_pause(olga: &Browser) {
     let page = olga.page("/ring").await;
     assert!(page.contains("the line is needed"), "{page}");
-    assert!(page.contains("Go on copying"), "{page}");
+    assert!(page.contains("id=\"resume\""), "{page}");
     // The table of machines and that of transfers count the same parts.
     let counts =
         ["data-label=\"Arriving\">256<", "256 parts left"].map(|text| page.matches(text).count());
@@ -582,22 +597,14 @@ async fn a_key_and_where_it_is_lead_to_each_other(nodes: &[Node], sam: &Browser)
     for key in ["a%2Fk", odd] {
         let path = format!("/data/b/key?k={key}");
         let page = dan.page(&path).await;
-        let to = between(
-            &page,
-            "<a class=\"nowrap\" href=\"",
-            "\">Compare the copies</a>",
-        )
-        .replace("&#38;", "&");
+        let to = between(&page, "<a class=\"nowrap\" href=\"", "\"").replace("&#38;", "&");
         assert_eq!(to, format!("/ring?bucket=b&key={key}#where"));
         let to = to.trim_end_matches("#where");
         let page = dan.page(to).await;
-        assert!(
-            page.contains(&format!("<a href=\"{path}\">Its value</a>")),
-            "{page}"
-        );
+        assert!(page.contains(&format!("<a href=\"{path}\">")), "{page}");
         let page = sam.page(to).await;
         assert!(page.contains("The copies of this key"), "{page}");
-        assert!(!page.contains("Its value</a>"), "{page}");
+        assert!(!page.contains("href=\"/data/b/key"), "{page}");
     }
 }
 
@@ -644,7 +651,7 @@ async fn the_ring_shows_every_partition_its_owners_and_what_each_holds_of_a_key(
         "{page}"
     );
     for (query, says) in [
-        ("bucket=none&key=k", "There is no bucket"),
+        ("bucket=none&key=k", "<code>none</code>"),
         ("bucket=b&key=", "mpty"),
     ] {
         let refused = sam.get(&format!("/ring?{query}")).await;

@@ -17,6 +17,9 @@ use crate::support::{self, Reply, call};
 /// What any page with all it loads may weigh (issue: 150 KiB).
 const PAGE_BYTES_MAX: usize = 150 * 1024;
 
+/// On the page of a key without siblings. With them, the class is `values several`.
+const ONE_VALUE: &str = "class=\"values\"";
+
 async fn post(client: &Client, path: &str, fields: &BTreeMap<String, String>) -> Reply {
     let pairs: Vec<_> = fields
         .iter()
@@ -96,6 +99,14 @@ fn refusal(reply: &Reply) -> &str {
         .unwrap_or_else(|| panic!("no reason in {reply:?}"))
 }
 
+/// Follows a form's redirect to the page that shows the success message with this key.
+async fn assert_done(client: &Client, reply: Reply, key: &str) {
+    let location = reply.header("location").unwrap_or_default();
+    assert!(location.contains(&format!("done={key}")), "{reply:?}");
+    let html = landed(client, reply).await;
+    assert!(html.contains("class=\"notice ok\""), "{html}");
+}
+
 fn key_path(bucket: &str, key: &[u8]) -> String {
     format!("/data/{bucket}/key?k={}", escape(key))
 }
@@ -118,7 +129,7 @@ async fn the_wizard_says_the_compromise_before_it_makes_anything() {
     let blank = page(&client, "/data/new").await;
     let questions = Form::find(&blank, "/data/new", 0);
     assert_eq!(questions.fields["loss"], "no");
-    assert!(blank.contains("Make this bucket"));
+    assert!(blank.contains("formaction=\"/data/new\""));
 
     let shown = page(
         &client,
@@ -141,12 +152,12 @@ async fn the_wizard_says_the_compromise_before_it_makes_anything() {
         "nothing is made by looking"
     );
 
-    let made = landed(
+    assert_done(
         &client,
         Form::find(&shown, "/data/new", 0).send(&client).await,
+        "made",
     )
     .await;
-    assert!(made.contains("The bucket is made"));
     let definition = get(&client, "/v1/buckets/meters").await.json();
     for (field, value) in [
         ("kind", json!("lww")),
@@ -259,7 +270,11 @@ async fn buckets_are_listed_explained_and_removed_by_their_typed_name() {
     )
     .await;
     let location = made.header("location").unwrap().to_owned();
-    assert!(landed(&client, made).await.contains("New key"));
+    assert!(
+        landed(&client, made)
+            .await
+            .contains("href=\"/data/%6eew/new\"")
+    );
     assert!(location.starts_with("/data/%6eew"));
     put(&client, "new", b"k", "text/plain", b"v").await;
     assert!(
@@ -291,7 +306,7 @@ async fn buckets_are_listed_explained_and_removed_by_their_typed_name() {
     let remove = Form::find(&about, "/remove", 0);
     let kept = remove.send(&client).await;
     assert!(kept.status == 422);
-    assert!(refusal(&kept).contains("to confirm"));
+    assert!(refusal(&kept).contains("<code>new</code>"));
     let kept = Form::find(&about, "/remove", 0)
         .with("name", "s")
         .send(&client)
@@ -526,7 +541,7 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
         assert_eq!(edit.fields["value"], "{\"a\": 1}");
         let saved = landed(&client, edit.with("value", "{\"a\":2}").send(&client).await).await;
         assert_eq!(preview(&saved), "{\n  \"a\": 2\n}");
-        assert!(!saved.contains("written at the same time"));
+        assert!(saved.contains(ONE_VALUE));
 
         assert_concurrent_write_is_noticed(&client, bucket, key).await;
 
@@ -547,17 +562,17 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
         assert!(kept.status == 409);
         assert!(kept.text().contains("Somebody changed"));
         let html = page(&client, &key_path(bucket, key)).await;
-        let gone = landed(
+        assert_done(
             &client,
             Form::find(&html, "/delete?k=", 0).send(&client).await,
+            "deleted",
         )
         .await;
-        assert!(gone.contains("The key is deleted"));
         assert_eq!(stored(&client, bucket, key).await.status, 404);
 
         // A deleted key can be written again, alone.
         let html = page(&client, &key_path(bucket, key)).await;
-        assert!(html.contains("This key has no value"));
+        assert!(html.contains("class=\"empty\""));
         let saved = landed(
             &client,
             Form::find(&html, "/key?k=", 0)
@@ -567,7 +582,7 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
         )
         .await;
         assert!(preview(&saved) == "4");
-        assert!(!saved.contains("written at the same time"));
+        assert!(saved.contains(ONE_VALUE));
         let forged = Form::find(&saved, "/delete?k=", 0)
             .with("context", "AAAA")
             .send(&client)
@@ -839,7 +854,7 @@ async fn the_page_of_the_longest_key_is_as_light_as_any() {
     for what in ["", "&view=hex", "&edit=0"] {
         let html = page(&client, &format!("{}{what}", key_path("s", &key))).await;
         let bytes = weight(&client, &html).await;
-        assert!(html.contains("Use it in a program"), "{bytes} bytes");
+        assert!(html.contains("class=\"snippet\""), "{bytes} bytes");
         assert!(bytes <= PAGE_BYTES_MAX, "{bytes} bytes");
     }
     let many: Vec<String> = (0..63)
@@ -1215,10 +1230,7 @@ async fn code_for_a_key_works_as_it_is_pasted_whatever_the_key() {
             let written: Value = after.json();
             assert_eq!(written, json!({ "hello": "world" }), "{language} {key:?}");
             let alone = page(&client, &key_path(bucket, key)).await;
-            assert!(
-                !alone.contains("written at the same time"),
-                "{language} {key:?}"
-            );
+            assert!(alone.contains(ONE_VALUE), "{language} {key:?}");
             printed(&run(language, &read), "hello");
         }
     }
@@ -1320,7 +1332,7 @@ async fn upload(client: &Client, path: &str, key: &str, file_name: &str, file: &
     };
     support::eventually("the import is over", async || {
         let page = call(client, "GET", at, &[("accept", "text/html")], "").await;
-        (!page.text().contains("Storing the rows")).then_some(page)
+        (!page.text().contains("id=\"runs\"")).then_some(page)
     })
     .await
 }

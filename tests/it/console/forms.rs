@@ -226,17 +226,17 @@ async fn a_bucket_of_objects_leads_to_their_methods() {
         &keys,
         &["holds the app’s objects", "href=\"/application/objects\""],
     );
-    assert!(!keys.contains("New key"));
+    assert!(!keys.contains("href=\"/data/counters/new\""));
     assert!(!keys.contains("delete-keys"));
 
     let key = ann.page("/data/counters/key?k=a").await;
-    assert_says(&key, &["holds the app’s objects", "Repair by hand"]);
+    assert_says(&key, &["holds the app’s objects", "id=\"repair\""]);
     assert!(!key.contains(">Edit<"));
-    assert_says(&ann.page("/data/out").await, &["New key"]);
+    assert_says(&ann.page("/data/out").await, &["href=\"/data/out/new\""]);
 }
 
 /// The name of the field that a refusal marks.
-fn marked_field(html: &str) -> Option<&str> {
+pub(super) fn marked_field(html: &str) -> Option<&str> {
     let tag = html.split('<').find(|tag| tag.contains("aria-invalid"))?;
     tag.split_once(" name=\"")?.1.split('"').next()
 }

@@ -102,7 +102,7 @@ async fn repeats_are_folded_and_a_bar_links_to_its_lines() {
     let html = ann.page("/logs?target=planted").await;
     let folded: Vec<bool> = rows(&html)
         .iter()
-        .map(|row| row.contains("2 times since"))
+        .map(|row| row.contains("class=\"tag repeats\">2 "))
         .collect();
     assert_eq!(folded, [false, false, true, false], "{html}");
     assert!(html.contains("5 lines from"), "{html}");
@@ -237,10 +237,11 @@ async fn a_failure_that_three_machines_log_is_shown_once() {
     assert!(!row.contains("tag repeats"), "{row}");
 
     let crashes = page("/crashes").await;
-    assert!(
-        crashes.contains(&link(row, "Crash report</a>")),
-        "{crashes}"
-    );
+    let report = row
+        .split('"')
+        .find(|it| it.starts_with("/crashes/"))
+        .unwrap();
+    assert!(crashes.contains(report), "{crashes}");
     let (_, groups) = crashes.split_once("id=\"cause-").unwrap();
     assert_eq!(
         groups.matches("a drill made this task panic").count(),

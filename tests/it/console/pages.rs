@@ -9,8 +9,12 @@ use ringfort::base::limits::LIVE_STREAMS_MAX;
 use ringfort::console;
 use serde_json::json;
 
+use super::forms::marked_field;
 use crate::support::console::{Browser, FORM, HTML, PASSWORD, SAME_ORIGIN, live, until_it_says};
 use crate::support::{self, Ask, Node, Reply, assert_speed, call};
+
+/// The badge in the header, while the cluster cannot lose a machine.
+const WARNING_BADGE: &str = "<summary class=\"warn\">";
 
 /// What any page with all it loads may weigh (issue: 150 KiB).
 const PAGE_BYTES_MAX: usize = 150 * 1024;
@@ -158,10 +162,7 @@ async fn every_page_is_locked_down_and_light() {
         let html = reply.text();
         assert_nothing_inline(path, html);
         let is_signed_out = ["/sign-in", "/manual/", "/nothing/is/here"].contains(&path); // the gate knows nobody there
-        assert!(
-            is_signed_out || html.contains("Cannot lose a machine now"),
-            "{path}"
-        );
+        assert!(is_signed_out || html.contains(WARNING_BADGE), "{path}");
         let mut bytes = html.len();
         for address in loaded(html) {
             assert!(address.starts_with("/static/"), "{path} loads {address}");
@@ -311,7 +312,7 @@ async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
             .header("location"),
         Some("/claim")
     );
-    assert!(browser.page("/claim").await.contains("Claim code"));
+    assert!(browser.page("/claim").await.contains("name=\"code\""));
     let code = node
         .owner()
         .ask(Method::GET, "/v1/claim-code")
@@ -327,7 +328,7 @@ async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
     ];
     let wrong = browser.post("/claim", &first).await;
     assert_eq!(wrong.status, 403);
-    assert!(wrong.text().contains("This code is not right"));
+    assert_eq!(marked_field(wrong.text()), Some("code"));
     assert!(wrong.text().contains("value=\"ann\""));
     let differ = browser
         .post(
@@ -336,7 +337,7 @@ async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
         )
         .await;
     assert!(differ.status == 422);
-    assert!(differ.text().contains("are not the same"));
+    assert_eq!(marked_field(differ.text()), Some("again"));
     assert!(!differ.text().contains(PASSWORD));
     let claim = [
         ("code", code),
@@ -401,7 +402,7 @@ async fn assert_sign_in_form_is_guarded(browser: &Browser) {
     let reply = call(&browser.client, "POST", "/sign-in", &foreign, body).await;
     assert_eq!((reply.status, reply.header("set-cookie")), (403, None));
     assert!(
-        reply.text().contains("You are not allowed to do this"),
+        reply.text().contains("<code>cross_origin</code>"),
         "{}",
         reply.text()
     );
@@ -427,7 +428,7 @@ async fn users_are_added_changed_and_removed_by_forms() {
         added.text()
     );
     let page = ann.page("/settings/users/bob%20b?done=added").await;
-    assert!(page.contains("The user is added."), "{page}");
+    assert!(page.contains("class=\"notice ok\""), "{page}");
     assert!(page.contains("value=\"operate\" checked"), "{page}");
     assert_bad_users_are_refused(&ann, &bob).await;
     let user = Browser::signed_in(&node, "carl", &["data"]).await;
@@ -435,8 +436,8 @@ async fn users_are_added_changed_and_removed_by_forms() {
     let refused = user.get("/settings/users").await;
     let text = refused.text();
     assert!(refused.status == 403, "{text}");
-    assert!(text.contains("You are not allowed to do this"), "{text}");
-    assert!(text.contains("Sign out"), "{text}");
+    assert!(text.contains("<code>forbidden</code>"), "{text}");
+    assert!(text.contains("action=\"/sign-out\""), "{text}");
     let scopes = ann
         .post("/settings/users/carl/scopes", &[("scope", "admin")])
         .await;
@@ -496,7 +497,7 @@ async fn users_are_added_changed_and_removed_by_forms() {
 
 async fn assert_bad_users_are_refused(ann: &Browser, bob: &[(&str, &str)]) {
     for (fields, status, says) in [
-        (bob, 409, "There is a user <code>bob b</code> already"),
+        (bob, 409, "<code>bob b</code>"),
         (&[("name", "eve")], 422, "Choose what it may do"),
         (
             &[
@@ -589,7 +590,7 @@ async fn everyone_who_is_signed_in_changes_their_own_password() {
         assert!(
             here.page("/settings/password?done=changed")
                 .await
-                .contains("Your password is changed.")
+                .contains("class=\"notice ok\"")
         );
         assert_eq!(
             elsewhere.get("/settings/password").await.status,
@@ -619,11 +620,11 @@ async fn everyone_who_is_signed_in_changes_their_own_password() {
 
 async fn assert_password_page_fits_scope(browser: &Browser, scope: &str) {
     let page = browser.page("/settings/password").await;
-    assert!(page.contains("Current password"), "{page}");
-    assert!(page.contains("Sign out"), "{page}");
+    assert!(page.contains("name=\"current\""), "{page}");
+    assert!(page.contains("action=\"/sign-out\""), "{page}");
     // Who may not see how the node runs does not learn it here either.
     assert_eq!(
-        page.contains("Cannot lose a machine now"),
+        page.contains(WARNING_BADGE),
         scope != "device:read",
         "{page}"
     );
@@ -740,7 +741,7 @@ async fn a_token_shows_its_secret_once_and_works_until_it_is_removed() {
     assert!(
         ann.page(&format!("/settings/tokens/{page}"))
             .await
-            .contains("Remove the token")
+            .contains(&format!("action=\"/settings/tokens/{page}/remove\""))
     );
     let removed = ann
         .post(&format!("/settings/tokens/{page}/remove"), &[])
@@ -883,9 +884,9 @@ async fn an_open_page_lives_beats_and_ends_with_its_session() {
     assert!(text.starts_with("retry: "), "{text}");
     assert!(text.contains("\nid: "), "{text}");
     assert!(text.contains("event: frame"), "{text}");
-    assert!(text.contains("Cannot lose a machine now"), "{text}");
+    assert!(text.contains(WARNING_BADGE), "{text}");
     assert!(text.contains("event: main"), "{text}");
-    assert!(text.contains("Mean latency"), "{text}");
+    assert!(text.contains("chart-mean"), "{text}");
     // The next heartbeat comes by itself.
     let begun = std::time::Instant::now();
     text.clear();

@@ -173,7 +173,7 @@ async fn any_json_has_columns_and_a_search_counts_sorts_and_takes_several_condit
     .await;
     let range = "/data/l?column=/n&prefix=10..125";
     let by_index = async || {
-        Some(page(&client, range).await).filter(|html| html.contains("Found by the index"))
+        Some(page(&client, range).await).filter(|html| html.contains("<strong>n</strong>"))
     };
     shows(
         &eventually("the index", by_index).await,
@@ -287,10 +287,10 @@ async fn selected_keys_are_deleted_after_a_question_unless_they_changed_or_mirro
         let html = page(&person, path).await;
         shows(&html, &["This bucket mirrors"]);
         for offer in [
-            "New key",
+            "href=\"/data/l/new\"",
             ">Edit<",
-            "Delete this key",
-            "Select all",
+            "id=\"removal\"",
+            "id=\"select\"",
             "/import\"",
         ] {
             assert!(!html.contains(offer), "{offer} in {path}");

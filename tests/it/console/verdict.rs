@@ -31,7 +31,7 @@ async fn a_crash_is_in_the_verdict_and_leads_to_its_report_and_its_logs() {
     .await;
 
     let overview = browser.page("/").await;
-    assert!(!overview.contains("All is well"), "{overview}");
+    assert!(!overview.contains("verdict notice ok"), "{overview}");
     assert_eq!(
         metric(&cluster.client(0), r#"ringfort_verdict{state="notice"}"#).await,
         1

@@ -86,7 +86,7 @@ async fn what_was_configured_and_not_taken_is_told_on_the_other_machines_until_i
     status.env("RINGFORT_TOKEN", cluster.token());
     let status = ended(status);
     assert_eq!(
-        status.out.matches("The new configuration").count(),
+        status.out.matches("ringfort.toml:1:1").count(),
         1,
         "once, in full: {}",
         status.out

@@ -296,8 +296,8 @@ async fn a_command_makes_a_bundle_that_another_one_opens() {
     let opened = ringfort_in(dir.path(), &["bundle", "open", "b.zip"]);
     assert_eq!(opened.code, 0, "{opened:?}");
     let report = std::fs::read_to_string(dir.path().join(opened.out.trim())).unwrap();
-    assert!(report.contains("What is wrong"), "{report}");
-    assert!(report.contains("Log of all machines"), "{report}");
+    assert!(report.contains(r#"<section id="problems">"#), "{report}");
+    assert!(report.contains(r#"<section id="log">"#), "{report}");
     let mut bytes = std::fs::read(dir.path().join("b.zip")).unwrap();
     bytes.truncate(bytes.len() / 2);
     std::fs::write(dir.path().join("half.zip"), bytes).unwrap();

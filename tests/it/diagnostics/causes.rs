@@ -40,6 +40,22 @@ async fn call_until(device: &Client, owner: &Client, path: &str, texts: &[&str])
     .await
 }
 
+/// Waits for the timeline's entry about a change of the data in the bucket `firmware`.
+async fn until_firmware_change(owner: &Client, action: &str) -> Value {
+    let resources = json!([{ "kind": "bucket", "object": "firmware" }]);
+    eventually(action, async || {
+        let timeline = get(owner, "timeline").await;
+        timeline["entries"]
+            .as_array()?
+            .iter()
+            .filter(|it| it["kind"] == "data_changed")
+            .filter(|it| it["facts"]["action"] == action)
+            .find(|it| it["facts"]["resources"] == resources)
+            .cloned()
+    })
+    .await
+}
+
 /// The report's first section, and the current problems in it.
 async fn report(node: &Node) -> (String, Vec<String>) {
     let files = unpacked(node, json!({})).await.1;
@@ -242,20 +258,17 @@ async fn an_operators_upload_alters_a_bucket_only_if_it_replaces_a_file() {
         );
     }
 
-    for (words, action) in [
-        ("uploads a file", "create"),
-        ("replaces a file", "write_data"),
-    ] {
-        let entry = eventually(words, async || {
-            let timeline = get(&owner, "timeline").await;
-            timeline["entries"]
-                .as_array()?
-                .iter()
-                .find(|it| it["text"].to_string().contains(words))
-                .cloned()
-        });
-        assert_eq!(entry.await["facts"]["action"], action);
-    }
+    // The action is what is tested, and no other fact identifies this entry.
+    let upload = eventually("the upload", async || {
+        let timeline = get(&owner, "timeline").await;
+        timeline["entries"]
+            .as_array()?
+            .iter()
+            .find(|it| it["text"].to_string().contains("uploads a file"))
+            .cloned()
+    });
+    assert_eq!(upload.await["facts"]["action"], "create");
+    until_firmware_change(&owner, "write_data").await;
 }
 
 #[tokio::test]
@@ -276,12 +289,8 @@ async fn a_file_that_is_deleted_in_the_console_is_in_the_timeline() {
     .await;
     assert_eq!(reply.status, 303, "{reply:?}");
 
-    let entry = "deletes a file of 5 B in bucket `firmware`";
-    eventually(entry, async || {
-        let timeline = get(&owner, "timeline").await;
-        timeline.to_string().contains(entry).then_some(())
-    })
-    .await;
+    let entry = until_firmware_change(&owner, "delete_data").await;
+    assert!(entry["text"].to_string().contains(" 5 B"), "{entry}");
 }
 
 #[tokio::test]
@@ -299,14 +308,13 @@ async fn the_share_of_refused_requests_counts_the_calls_of_the_app() {
             call(&program, "GET", "/v1/kv/misspelt/key", &[], "").await;
         }
         call(&device, "GET", "/app/", &[], "").await;
-        let alarms = get(&owner, "alarms").await.to_string();
-        alarms
-            .split_once(" requests of devices (")?
-            .1
-            .split(' ')
-            .next()?
-            .parse()
-            .ok()
+        let all = get(&owner, "alarms").await;
+        let refused = all["alarms"]
+            .as_array()?
+            .iter()
+            .find(|it| it["alarm"]["code"] == "requests_refused")?;
+        let (before_unit, _) = refused["alarm"]["cause"].as_str()?.split_once(" %)")?;
+        before_unit.rsplit_once('(')?.1.parse().ok()
     })
     .await;
     assert!((70..=80).contains(&percent), "{percent}");

@@ -154,7 +154,7 @@ async fn only_the_maker_and_admins_learn_what_pseudonyms_stand_for() {
             call(&client, "GET", "/support", &[], "")
                 .await
                 .text()
-                .contains("pseudonyms stand for"),
+                .contains("</summary><dl><dt>"),
             may
         );
     }
@@ -174,10 +174,11 @@ async fn reading_one_file_of_a_bundle_is_in_its_history() {
         );
     }
     let listed = get(&node, "/v1/debug/bundles").await;
-    assert_eq!(
-        listed["history"][0]["what"],
-        format!("reads diagnostics bundle {id}, file report.html")
-    );
+    let step = &listed["history"][0];
+    assert_eq!(step["action"], "read_bundle_file", "{step}");
+    let what = step["what"].as_str().unwrap();
+    assert!(what.contains(&format!(" {id}")), "{what}");
+    assert!(what.contains("report.html"), "{what}");
     for _ in 0..100 {
         call(
             &node.owner(),

@@ -105,7 +105,10 @@ async fn every_node_tells_of_drains_and_losses_and_whoever_comes_back_misses_not
     let drained = call(&nodes[1].owner(), "POST", "/v1/members/n2/drain", &[], wish).await;
     assert_eq!(drained.status, 200);
     let said = hears(&mut stream, "member_drained").await;
-    assert!(said.contains("sends devices away: “a disk"), "{said}");
+    let mut drains = said
+        .lines()
+        .filter(|line| line.contains(r#""kind":"member_drained""#));
+    assert!(drains.any(|line| line.contains("a disk")), "{said}");
     assert!(!said.contains("node_started"), "{said}");
     nodes[2].kill();
     let said = hears(&mut stream, "event: alarm_raised").await;

@@ -139,10 +139,10 @@ async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_othe
     }
     let sam = Browser::signed_in(&nodes[2], "sam", &["support"]).await;
     let page = sam.page("/members/2/inside").await;
-    assert!(page.contains("Copies of its black box"), "{page}");
-    assert!(page.contains("Black boxes that it keeps"), "{page}");
+    assert!(page.contains(r#"id="kept-by""#), "{page}");
+    assert!(page.contains(r#"id="keeps""#), "{page}");
     assert!(page.contains("64.0 MiB"), "{page}");
-    assert!(!page.contains("Its last minutes"), "{page}");
+    assert!(!page.contains(r#"id="last""#), "{page}");
 
     nodes[1].kill();
     std::fs::remove_dir_all(&nodes[1].data).unwrap();
@@ -164,18 +164,22 @@ async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_othe
     }
     let page = eventually("the page shows it", async || {
         let page = sam.page("/members/2/inside").await;
-        page.contains("Its last minutes").then_some(page)
+        page.contains(r#"id="last""#).then_some(page)
     })
     .await;
-    for words in [
-        "last heard at",
-        "From the black box on ",
+    let last = section(&page, "last");
+    assert!(last.contains("<time "), "when it was heard: {last}");
+    assert!(
+        last.contains(r#"/inside"><bdi>"#),
+        "who keeps its box: {last}"
+    );
+    for part in [
         "Memory",
-        "At its end",
-        "Last lines of its log",
-        "Its last changes",
+        r#"id="last-figures""#,
+        r#"id="last-lines""#,
+        r#"id="last-changes""#,
     ] {
-        assert!(page.contains(words), "{words}: {page}");
+        assert!(page.contains(part), "{part}: {page}");
     }
     assert!(
         page.contains("id=\"last-memory-name\""),
@@ -185,7 +189,15 @@ async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_othe
     assert!(page.len() < 150 * 1024, "{} bytes", page.len());
     // What was shown before it went is still there, below.
     assert!(page.contains("n2 does not answer: "), "{page}");
-    assert!(page.contains("Configuration in force"), "{page}");
+    assert!(page.contains(r#"id="config""#), "{page}");
+}
+
+/// The part of a page from the heading with this id to the end of its section.
+fn section<'a>(page: &'a str, id: &str) -> &'a str {
+    let (_, rest) = page
+        .split_once(&format!("<h2 id=\"{id}\">"))
+        .unwrap_or_else(|| panic!("no section {id} in {page}"));
+    rest.split_once("</section>").unwrap().0
 }
 
 fn check_last_minutes(last: &Value) {
@@ -238,10 +250,8 @@ async fn the_pages_show_another_machine_and_say_so_when_it_is_gone() {
     let mut nodes = cluster(dir.path(), 3).await;
     let sam = Browser::signed_in(&nodes[0], "sam", &["support"]).await;
     let page = sam.page("/runtime?node=3").await;
-    assert!(
-        page.contains("No routine has failed since n3 started."),
-        "{page}"
-    );
+    assert!(page.contains(r#"class="notice verdict ok""#), "{page}");
+    assert!(section(&page, "verdict").contains("n3"), "{page}");
     assert!(
         page.contains(&format!("data-stream=\"{}", live("/runtime?node=3"))),
         "{page}"
@@ -250,7 +260,7 @@ async fn the_pages_show_another_machine_and_say_so_when_it_is_gone() {
     assert!(page.contains(">journal<"), "{page}");
     assert!(page.contains("it is started again"), "{page}");
     let page = sam.page("/members/3/inside").await;
-    assert!(page.contains("<h1>Details of n3</h1>"), "{page}");
+    assert!(page.contains("n3</h1>"), "{page}");
     assert!(page.contains("<code>journal/</code>"), "{page}");
     assert!(page.contains("<code>listen</code>"), "{page}");
     assert!(page.contains("--data"), "{page}");
@@ -309,12 +319,10 @@ async fn whoever_asks_most_is_shown_on_any_machine() {
     assert!(asked["requests"].as_u64().unwrap() >= 1_488, "{asked}");
     let sam = Browser::signed_in(&nodes[0], "sam", &["support"]).await;
     let page = sam.page("/runtime?node=2").await;
-    assert!(page.contains("Busiest clients"), "{page}");
+    assert!(page.contains(r#"id="askers""#), "{page}");
     assert!(page.contains("<code>local owner</code>"), "{page}");
     assert!(
-        !sam.page("/runtime?node=1")
-            .await
-            .contains("Busiest clients"),
+        !sam.page("/runtime?node=1").await.contains(r#"id="askers""#),
         "nobody asks much there"
     );
 }
@@ -403,7 +411,9 @@ async fn workers_show_their_state_and_last_error_in_the_api_the_console_and_the_
     let admin = Browser::signed_in(&node, "admin", &["admin"]).await;
     assert!(admin.page("/runtime").await.contains("no-agentx"));
     let details = admin.page("/members/1/inside").await;
-    assert!(details.contains("since n1 started: snmp."), "{details}");
+    let verdict = section(&details, "verdict");
+    assert!(verdict.contains("n1"), "{verdict}");
+    assert!(verdict.contains(": snmp."), "{verdict}");
 
     let (_, files) = bundle::unpacked(&node, json!({})).await;
     let (_, bytes) = files

@@ -15,6 +15,9 @@ use crate::support::{Node, call, eventually};
 const EVIL: &str =
     "\u{1b}[2J\u{1b}]0;owned\u{7}\r\n<0>2026-01-01T00:00:00.000Z ERROR forged\u{9b}31m\u{202e}";
 
+/// The field of the line that is logged, as an info, when the bucket is made.
+const NEW_BUCKET: &str = r#" bucket="b""#;
+
 /// Gives what it starts a terminal of its own, and passes on what is written there.
 const TERMINAL: &str = "import pty, sys; pty.spawn(sys.argv[1:])";
 
@@ -68,10 +71,8 @@ async fn written(dir: &Path, in_front: &[&str], journal: Option<&str>) -> String
     assert_eq!(made.status, 201);
     eventually("all of it is written", async || {
         let log = node.log();
-        (log.contains("bucket made")
-            && log.contains("a level is to be changed")
-            && log.contains("forged"))
-        .then_some(log)
+        (log.contains(NEW_BUCKET) && log.contains(r#" level="info""#) && log.contains("forged"))
+            .then_some(log)
     })
     .await
 }
@@ -130,12 +131,8 @@ async fn systemd_gets_a_priority_with_each_line_and_no_time() {
             .find(|line| line.contains(said))
             .and_then(|line| line.get(..3))
     };
-    assert_eq!(
-        priority("lanes to other nodes are cut"),
-        Some("<3>"),
-        "{log}"
-    );
-    assert_eq!(priority("bucket made"), Some("<6>"), "{log}");
+    assert_eq!(priority(DRILL_FILE_VAR), Some("<3>"), "{log}");
+    assert_eq!(priority(NEW_BUCKET), Some("<6>"), "{log}");
 }
 
 #[tokio::test]
@@ -149,10 +146,7 @@ async fn a_terminal_gets_colours_and_nothing_else_that_steers_it() {
             "{level}: {log:?}"
         );
     }
-    let line = log
-        .lines()
-        .find(|line| line.contains("bucket made"))
-        .unwrap();
+    let line = log.lines().find(|line| line.contains(NEW_BUCKET)).unwrap();
     assert!(line.starts_with("\u{1b}[2m2"), "the time is dim: {line:?}");
     assert!(line.contains("Z\u{1b}[0m "), "the time is dim: {line:?}");
     let mut rest = log.replace("\r\n", "\n");

@@ -132,10 +132,16 @@ async fn a_level_is_changed_for_a_time_and_ends_by_itself() {
     };
     // Tasks begin whenever somebody comes.
     let _stream = support::send(&node.owner(), Method::GET, "/v1/events", &[], "").await;
-    assert!(node.log().contains("a level is changed for a time"));
+    let part = r#" part="ringfort::runtime::worker""#;
+    let log = node.log();
+    let mut changes = log.lines().filter(|line| line.contains(part));
+    assert!(changes.any(|line| line.contains(" until=")), "{log}");
     eventually("it has ended", async || {
+        // Only the line about the end names no level.
         node.log()
-            .contains("a level is as it was before")
+            .lines()
+            .filter(|line| line.contains(part))
+            .any(|line| !line.contains(" level="))
             .then_some(())
     })
     .await;
@@ -175,7 +181,9 @@ async fn the_owner_changes_a_level_also_while_nothing_can_be_written_into_the_au
     );
     eventually("its log has it", async || {
         let said = std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
-        said.contains("a level is changed that the audit does not have")
+        let fields = [" WARN ", " error=", " part=", " level="];
+        said.lines()
+            .any(|line| fields.iter().all(|field| line.contains(field)))
             .then_some(())
     })
     .await;
@@ -209,15 +217,20 @@ async fn any_node_answers_for_all_in_causal_order_and_a_node_that_is_gone_with_i
         .await;
     }
     let last = eventually("node 3's own line", async || {
-        let page = seen(2, "node=3&text=bucket%20made").await?;
+        let page = seen(
+            2,
+            "node=3&target=ringfort::runtime::control::buckets&text=bucket%3Db",
+        )
+        .await?;
         page["lines"].as_array().unwrap().last().cloned()
     })
     .await;
+    let made = last["message"].as_str().unwrap();
     // Its box is filled a moment later; then it goes, with all that it had.
     let has = |dir: &Path| {
         let tail = logs::reader(dir.to_owned()).tail(1000).unwrap_or_default();
         tail.iter()
-            .any(|line| String::from_utf8_lossy(&line.bytes).contains("bucket made"))
+            .any(|line| String::from_utf8_lossy(&line.bytes).contains(made))
     };
     eventually("two keep it", async || {
         (0..2)
@@ -234,9 +247,7 @@ async fn any_node_answers_for_all_in_causal_order_and_a_node_that_is_gone_with_i
         })
         .await;
         assert!(
-            messages(&page)
-                .iter()
-                .any(|message| message == "bucket made"),
+            messages(&page).iter().any(|message| message == made),
             "{page:#}"
         );
         assert!(page["lines"].as_array().unwrap().contains(&last));

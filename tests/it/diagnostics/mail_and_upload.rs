@@ -110,7 +110,7 @@ async fn a_mail_that_is_refused_for_good_is_given_up_and_shown_although_a_later_
     })
     .await;
     assert!(page.contains("No such mailbox"), "{page}");
-    assert!(!page.contains("on its way"), "{page}");
+    assert!(!page.contains(r#"class="notice ok""#), "{page}");
 }
 
 #[tokio::test]

@@ -249,7 +249,7 @@ async fn check_bundle(node: &Node, problems: &[Problem]) {
     );
     if problems.is_empty() {
         assert!(
-            first_section.contains("No alarm is raised now."),
+            !report.contains(r#"<div class="problem">"#),
             "{first_section}"
         );
     }

@@ -402,15 +402,23 @@ async fn a_receiver_that_takes_nothing_is_one_alarm_that_leads_to_its_sink() {
         ],
     )
     .await;
-    has_all(
-        first,
-        "/v1/outcomes",
-        &[
-            "Successful writes in bucket `orders`",
-            "Changes of sink `erp` that wait",
-        ],
-    )
-    .await;
+    for wanted in [
+        ["writes", "bucket", "orders", "ok"],
+        ["changes", "sink", "erp", "waiting"],
+    ] {
+        eventually(wanted[0], async || {
+            let outcomes = get(first, "/v1/outcomes").await;
+            outcomes["series"]
+                .as_array()?
+                .iter()
+                .any(|it| {
+                    ["activity", "kind", "object", "result"].map(|field| it[field].as_str())
+                        == wanted.map(Some)
+                })
+                .then_some(())
+        })
+        .await;
+    }
 }
 
 #[tokio::test]

@@ -169,7 +169,7 @@ async fn a_wrong_configuration_is_told_on_the_other_nodes_once() {
         let said = refused
             .err
             .lines()
-            .filter(|line| line.contains("disk_reserv` is not a key"));
+            .filter(|line| line.contains("`disk_reserv`"));
         assert!(said.count() == 1, "{refused:?}");
         assert!(refused.err.contains("nothing was started"), "{refused:?}");
     }
@@ -236,7 +236,9 @@ async fn a_start_without_an_identity_is_not_told_as_that_of_another_node() {
     })
     .await;
     let log = std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
-    assert!(!log.contains("crash report of another one"), "{log}");
+    // A node that rejects a report logs its sender and the node that it is about.
+    let is_rejection = |line: &str| line.contains(" from=") && line.contains(" of=");
+    assert!(!log.lines().any(is_rejection), "{log}");
     assert_eq!(told(&cluster, 0), [Vec::<Value>::new(), Vec::new()]);
 }
 

@@ -201,7 +201,8 @@ async fn a_crash_loop_leads_to_a_console_that_tells_why_and_back_with_all_data()
     assert!(again.err.contains("nothing was changed"), "{again:?}");
     let nowhere = ringfort_in(patient.dir.path(), &["rescue", "--data", "nowhere"]);
     assert!(nowhere.code == 66, "{nowhere:?}");
-    assert!(nowhere.err.contains("there is no node"), "{nowhere:?}");
+    assert!(nowhere.err.contains("nowhere"), "{nowhere:?}");
+    assert!(nowhere.err.contains("--data"), "{nowhere:?}");
 }
 
 async fn devices_are_sent_away(patient: &Patient) {
@@ -314,8 +315,8 @@ async fn pages_tell_why(patient: &Patient) {
     for part in [
         "exit status 1",
         "5 failures in a row",
-        "How to go on",
-        "Start again now",
+        r#"id="how""#,
+        r#"action="/again""#,
         "ringfort rescue --again",
         "Automatic",
     ] {
@@ -328,7 +329,7 @@ async fn pages_tell_why(patient: &Patient) {
     assert!(page.contains(&format!("/crashes/{id}")), "{page}");
     assert!(!page.contains("<script"), "{page}");
     let list = ann.page("/crashes").await;
-    assert!(list.contains("5 crashes with one cause"), "{list}");
+    assert!(list.contains(" 5 crashes"), "{list}");
     assert!(list.contains(&id), "{list}");
     assert!(
         ann.page("/crashes?kind=panic")
@@ -337,7 +338,8 @@ async fn pages_tell_why(patient: &Patient) {
     );
     let report = ann.page(&format!("/crashes/{id}")).await;
     assert!(report.contains("Last lines of its log"), "{report}");
-    assert!(report.contains("Export as JSON"), "{report}");
+    let export_link = format!("href=\"/v1/crashes/{id}\"");
+    assert!(report.contains(&export_link), "{report}");
     let export = ann.ask("GET", &format!("/v1/crashes/{id}")).await;
     assert!(export.status == 200, "{export:?}");
     assert!(export.json()["rescue"] == true, "{export:?}");
@@ -350,13 +352,13 @@ async fn pages_tell_why(patient: &Patient) {
     })
     .await;
     // What a worker says in its last moment may be in its report only.
-    assert!(log.contains("RINGFORT_TEST_CUT_FILE is set"), "{log}");
+    assert!(log.contains("RINGFORT_TEST_CUT_FILE"), "{log}");
     assert!(!log.contains("</svg>info</span>"), "{log}");
     assert!(ann.page("/logs").await.contains("</svg>info</span>"));
     assert!(
         ann.page("/logs?text=nothing-says-so")
             .await
-            .contains("No line found")
+            .contains(r#"class="empty""#)
     );
     assert!(
         ann.page("/logs?since=yesterday")
@@ -388,12 +390,18 @@ async fn check_read_only_user(patient: &Patient) {
     let sam = patient.browser("sam").await;
     let page = sam.page("/").await;
     assert!(page.contains("exit status 1"), "{page}");
-    assert!(!page.contains("Start again now"), "{page}");
+    assert!(!page.contains(r#"action="/again""#), "{page}");
     for path in ["/again", "/disk"] {
         let refused = sam.ask("POST", path).await;
         assert!(refused.status == 403, "{refused:?}");
-        assert!(refused.text().contains("may not do it"), "{refused:?}");
-        assert!(refused.text().contains("Signed in as"), "{refused:?}");
+        assert!(
+            refused.text().contains("ringfort rescue --again"),
+            "{refused:?}"
+        );
+        assert!(
+            refused.text().contains("<strong>sam</strong>"),
+            "{refused:?}"
+        );
     }
     assert_eq!(sam.ask("POST", "/sign-out").await.status, 303);
     assert_eq!(
@@ -405,16 +413,15 @@ async fn check_read_only_user(patient: &Patient) {
 
 async fn a_look_changes_nothing(patient: &Patient) {
     let ann = patient.browser("ann").await;
-    assert!(
-        ann.page("/disk")
-            .await
-            .contains("Read and check everything")
-    );
+    assert!(ann.page("/disk").await.contains(r#"action="/disk""#));
     assert_eq!(ann.ask("POST", "/disk").await.status, 303);
     let page = eventually("all was read", async || {
         let page = ann.page("/disk").await;
-        page.contains("groups and objects were read in")
-            .then_some(page)
+        // The full check has results, and the form is back once it no longer runs.
+        let (_, full_check) = page.split_once(r#"id="all""#)?;
+        let has_ended = full_check.contains(r#"<dl class="facts">"#)
+            && full_check.contains(r#"action="/disk""#);
+        has_ended.then_some(page)
     })
     .await;
     assert!(page.contains("all whole"), "{page}");

@@ -64,9 +64,7 @@ async fn a_task_that_fails_is_begun_again_while_requests_are_served() {
     assert_eq!(told["failed"], 0, "{told}");
     order(dir.path(), "panic-kept");
     eventually("it has failed", async || {
-        node.log()
-            .contains("a task failed and is restarted")
-            .then_some(())
+        node.log().contains(r#" task="drilled" why="#).then_some(())
     })
     .await;
     order(dir.path(), "");

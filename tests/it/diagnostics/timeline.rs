@@ -181,10 +181,25 @@ fn a_name_selects_a_machine(cluster: &Cluster) {
     assert!(named.code == 0, "{named:?}");
     assert!(named.out.contains("n3"), "{named:?}");
     assert!(misspelt.code == 64, "{misspelt:?}");
-    assert!(
-        misspelt.err.contains("no machine is named n33"),
-        "{misspelt:?}"
-    );
+    assert!(misspelt.err.contains("named n33"), "{misspelt:?}");
+}
+
+/// The page shows the drain with its reason and a link to its cause, and no other kind of entry.
+fn check_rows_of_the_drain(page: &str) {
+    let cells = |label: &str| -> Vec<&str> {
+        let start = format!("<td data-label=\"{label}\">");
+        let rests = page.split(start.as_str()).skip(1);
+        rests
+            .map(|rest| rest.split_once("</td>").unwrap().0)
+            .collect()
+    };
+    let kinds = cells("Kind");
+    assert!(kinds.iter().all(|kind| *kind == kinds[0]), "{kinds:?}");
+    let text_with_cause = cells("What")
+        .into_iter()
+        .find_map(|cell| cell.split_once("<a href=\"#e"));
+    let (text, _cause) = text_with_cause.unwrap_or_else(|| panic!("no cause in {page}"));
+    assert!(text.contains("a new fan"), "{page}");
 }
 
 fn with_token(mut command: std::process::Command, token: &str) -> support::Ended {
@@ -256,9 +271,7 @@ async fn machines_that_come_in_raise_nothing_and_an_order_is_the_cause_of_what_i
     let page = ann
         .page("/timeline?since=1h&node=3&kind=member_drained")
         .await;
-    assert!(page.contains("sends devices away: “a new fan"), "{page}");
-    assert!(page.contains("Because: <a href=\"#e"), "{page}");
-    assert!(!page.contains("member joined"), "{page}");
+    check_rows_of_the_drain(&page);
     assert!(
         ann.page("/timeline?since=1h")
             .await

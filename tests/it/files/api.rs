@@ -309,7 +309,7 @@ async fn what_works_only_on_values_refuses_a_file_bucket() {
         let refused = call(&owner, method, &format!("/v1/{path}"), &[], body).await;
         assert!(refused.status == 409, "{method} {path}: {refused:?}");
         assert!(
-            refused.text().contains("holds files"),
+            refused.text().contains("/v1/files/firmware"),
             "{method} {path}: {refused:?}"
         );
     }

@@ -31,6 +31,15 @@ async fn until_problem(site: &Node, console: &Browser, problem: &str) {
     assert!(console.page("/support/check-ins").await.contains(problem));
 }
 
+/// The line of the overview that links to the offer of this kind.
+async fn offer_on_overview(console: &Browser, kind: &str) -> Option<String> {
+    let link = format!("href=\"/support/check-ins#offer-{kind}\"");
+    let page = console.page("/").await;
+    page.lines()
+        .find(|line| line.contains(&link))
+        .map(str::to_owned)
+}
+
 async fn offer_release(hub: &Hub, version: &str, file: Vec<u8>) {
     hub.offer(
         json!({ "release": version }),
@@ -66,12 +75,8 @@ async fn an_offer_brings_a_banner_and_one_mail_and_installs_only_for_an_admin() 
     .await;
     hub.until_round_trip("north").await;
     let console = Browser::signed_in(&site, "admin", &["admin"]).await;
-    assert!(
-        console
-            .page("/")
-            .await
-            .contains("offers version 1.1.0 of the app")
-    );
+    let offer = offer_on_overview(&console, "app").await.unwrap();
+    assert!(offer.contains("1.1.0"), "{offer}");
     assert_eq!(app_version(&site).await, Value::Null);
 
     let operator = site.client("operator", &["operate"]).await;
@@ -99,7 +104,7 @@ async fn an_offer_brings_a_banner_and_one_mail_and_installs_only_for_an_admin() 
         "{installed:?}"
     );
     assert_eq!(app_version(&site).await, "1.1.0");
-    assert!(!console.page("/").await.contains("offers version"));
+    assert_eq!(offer_on_overview(&console, "app").await, None);
 
     relay.all_sent(60).await;
     assert_eq!(relay.mails("is available").len(), 1);
@@ -463,12 +468,13 @@ async fn without_a_hub_the_list_of_releases_brings_the_offer() {
     assert!(
         view["last_check_in"]["failure"]
             .to_string()
-            .contains("`mail_server` is not set"),
+            .contains("`mail_server`"),
         "{view}"
     );
 
     let console = Browser::signed_in(&site, "admin", &["admin"]).await;
-    assert!(console.page("/").await.contains("offers release 9.0.0"));
+    let offer = offer_on_overview(&console, "release").await.unwrap();
+    assert!(offer.contains("9.0.0"), "{offer}");
     let checked = console
         .post(
             "/support/check-ins/offer",

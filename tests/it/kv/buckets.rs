@@ -58,7 +58,7 @@ async fn a_bucket_is_made_changed_and_refused_as_the_surface_says() {
 
     let fixed = put(&data, path, json!({ "kind": "siblings" })).await;
     assert_eq!(fixed.problem(), (409, "kind_fixed".to_owned()));
-    assert!(fixed.text().contains("nothing was changed"));
+    assert_eq!(get(&data, path).await.json(), made.json());
     let changed = put(
         &data,
         path,
@@ -97,16 +97,14 @@ async fn check_bucket_validation(data: &Client, path: &str) {
         (json!({ "kind": "set" }), "kind_comes_later"),
         (json!({ "kind": "flag" }), "kind_comes_later"),
     ];
+    let before = get(data, path).await.json();
     for (document, code) in bad {
         for path in [path, "/v1/buckets/new"] {
             let refused = put(data, path, document.clone()).await;
             assert_eq!(refused.problem(), (422, code.to_owned()), "{document}");
-            assert!(
-                refused.text().contains("nothing was changed"),
-                "{}",
-                refused.text()
-            );
         }
+        assert_eq!(get(data, path).await.json(), before, "{document}");
+        assert_eq!(get(data, "/v1/buckets/new").await.status, 404, "{document}");
     }
     assert_eq!(
         call(data, "PUT", path, &[], "{").await.problem(),
@@ -225,6 +223,12 @@ async fn a_removed_bucket_takes_its_data_with_it_for_ever() {
     );
 }
 
+async fn count_tokens_named(owner: &Client, name: &Value) -> usize {
+    let list = get(owner, "/v1/tokens").await.json();
+    let tokens = list["tokens"].as_array().unwrap();
+    tokens.iter().filter(|token| token["name"] == *name).count()
+}
+
 /// Asked for by such a name, the token of that number would be meant.
 #[tokio::test]
 async fn a_token_has_no_number_for_a_name() {
@@ -236,7 +240,7 @@ async fn a_token_has_no_number_for_a_name() {
         let refused = call(&owner, "POST", "/v1/tokens", &[], document).await;
         assert_eq!(refused.problem(), (422, "bad_name".to_owned()), "{name}");
         assert!(refused.text().contains("more than a number"));
-        assert!(refused.text().contains("nothing was changed"));
+        assert_eq!(count_tokens_named(&owner, &json!(name)).await, 0, "{name}");
     }
     for name in ["1a", "t1", "1-2"] {
         assert!(
@@ -363,13 +367,11 @@ async fn check_token_expiry_and_validation(owner: &Client, url: &str) -> String 
             422,
         ),
     ] {
+        let before = count_tokens_named(owner, &document["name"]).await;
         let refused = make(document.clone()).await;
         assert_eq!(refused.problem().0, status, "{document}");
-        assert!(
-            refused.text().contains("nothing was changed"),
-            "{}",
-            refused.text()
-        );
+        let after = count_tokens_named(owner, &document["name"]).await;
+        assert_eq!(after, before, "{document}");
     }
 
     secret
@@ -460,10 +462,10 @@ async fn a_refusal_tells_nothing_of_what_is_there_and_is_logged() {
         get(&device, "/v1/buckets/b").await.json()["code"],
         get(&device, "/v1/buckets/none").await.json()["code"]
     );
-    let refused =
-        |line: &str| line.contains("a caller's rights were not enough") && line.contains("device");
+    let refused = |line: &str| line.contains(" caller=\"device\"") && line.contains(" need=");
     assert!(node.log().lines().any(refused));
-    assert!(node.log().contains("a token or session was refused"));
+    let unknown_token = |line: &str| line.contains(" reason=Unknown");
+    assert!(node.log().lines().any(unknown_token));
     assert!(!node.log().contains("rf_"));
 }
 

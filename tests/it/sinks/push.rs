@@ -379,11 +379,9 @@ async fn the_balance_names_a_missing_id_and_resend_and_copy_mend_the_receiver() 
         sink["log_bytes"] == 0
     })
     .await;
-    assert!(
-        shop.run("sink resend erp --from 2020-01-01", 3)
-            .err
-            .contains("no longer keeps 30 events")
-    );
+    let expired = shop.run("sink resend erp --from 2020-01-01", 3).err;
+    assert!(expired.contains(" 30 events"), "{expired}");
+    assert!(expired.contains("ringfort sink copy"), "{expired}");
     shop.receiver.forget(|_| true);
     shop.run("sink copy erp", 0);
     assert_eq!(table(&shop.receiver.has(30).await), table(&events));

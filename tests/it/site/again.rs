@@ -2,6 +2,7 @@
 //! TTL.
 
 use ringfort::cli::client::Client;
+use ringfort::proto::site::TTL_FORBIDDEN_REASON;
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
@@ -171,7 +172,7 @@ async fn a_linked_map_has_no_ttl() {
     assert_refused(
         &link_buckets(&office, &plant, &["tries"], false).await,
         409,
-        "takes no ttl",
+        TTL_FORBIDDEN_REASON,
     );
     create(&office, "visits", "map").await;
     patch(&office, "visits/ann?ttl=1h", add.clone()).await;
@@ -192,12 +193,12 @@ async fn a_linked_map_has_no_ttl() {
         assert_refused(
             &ask(site, "PATCH", "kv/visits/bob?ttl=1h", add.clone()).await,
             422,
-            "takes no ttl",
+            TTL_FORBIDDEN_REASON,
         );
         assert_refused(
             &ask(site, "PUT", "buckets/visits", with_ttl.clone()).await,
             409,
-            "takes no ttl",
+            TTL_FORBIDDEN_REASON,
         );
     }
     reaches(&plant, "idle").await;

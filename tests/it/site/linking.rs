@@ -61,7 +61,7 @@ async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
     assert_refused(
         &link(&plant, &line[..line.len() - 5], false).await,
         422,
-        "cut off",
+        "`ringfort site invite`",
     );
     assert_refused(
         &link(&plant, &line.replace("both", "receive"), false).await,
@@ -73,7 +73,7 @@ async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
         create(site, "a", kind).await;
         write(site, "a", "k", json!(1)).await;
     }
-    assert_refused(&link(&third, &line, true).await, 409, "of kind");
+    assert_refused(&link(&third, &line, true).await, 409, "siblings");
     assert_refused(&link(&plant, &line, false).await, 409, "--merge");
     for site in [&office, &plant, &third] {
         assert_eq!(get(site, "site").await["link"], Value::Null);
@@ -100,7 +100,7 @@ async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
         )
         .await,
         409,
-        "two sites",
+        "ringfort site rm",
     );
     assert_refused(
         &ask(&plant, "DELETE", "buckets/a", Value::Null).await,
@@ -327,7 +327,8 @@ async fn the_console_links_compares_and_unlinks() {
             .contains("action=\"/site")
     );
     assert_eq!(plant.post("/site/remove", &[]).await.status, 303);
-    assert!(plant.page("/site").await.contains("No second site"));
+    // Only a site without a link may choose a direction.
+    assert!(plant.page("/site").await.contains("name=\"direction\""));
 }
 
 #[tokio::test]

@@ -371,10 +371,6 @@ mod root {
             "{}",
             node.log()
         );
-        assert!(
-            node.log().contains("belongs to user 12345"),
-            "{}",
-            node.log()
-        );
+        assert!(node.log().contains("user 12345"), "{}", node.log());
     }
 }

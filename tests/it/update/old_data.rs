@@ -230,7 +230,8 @@ async fn all_of_release_0_2_0_opens_whole_after_a_member_has_waited_alone() {
     let fixture = Fixture::unpack(2);
     let mut alone = fixture.spawn_member(0);
     until("the journal", async || {
-        alone.log().matches("journal replayed").count() == 2
+        let is_replay = |line: &&str| line.contains(" journal=") && line.contains(" groups=");
+        alone.log().lines().filter(is_replay).count() == 2
     })
     .await;
     assert!(alone.stop().success(), "{}", alone.log());

@@ -314,7 +314,7 @@ fn lines_that_anybody_causes(bench: &Bench) -> usize {
         .node
         .log()
         .lines()
-        .filter(|line| !line.contains("a request was not served"))
+        .filter(|line| !line.contains(" problem="))
         .count()
 }
 
