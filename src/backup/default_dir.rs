@@ -12,6 +12,8 @@
 //! Only Ringfort writes to the default backup directory, so the rules cover every backup in it.
 //! That includes backups that were copied here as part of a data directory.
 
+pub mod cleanup;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -24,8 +23,9 @@ use crate::format::{BackupHeader, BucketHeader, Record, SavedConfiguration, Writ
 use crate::pace::Throttle;
 use crate::plan::PlannedBucket;
 use crate::progress::{Job, JobStep, Jobs};
+use crate::scheduler::ScheduleStatus;
 use ringfort_base::release;
-use ringfort_base::time::{self, MonotonicTime, WallTime};
+use ringfort_base::time::{self, WallTime};
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
 use ringfort_features::fleets::manage;
@@ -57,8 +57,9 @@ pub mod app;
 pub mod chain;
 mod claim;
 pub mod coverage;
-mod default_dir;
+pub mod default_dir;
 mod digest;
+mod directory;
 pub mod encryption;
 pub mod file_buckets;
 mod files;
@@ -109,13 +110,8 @@ pub struct Backups {
     store: Arc<DiskStore>,
     permits: Arc<Permits>,
     configuration: Arc<Configuration>,
-    /// When the current schedule took effect, as a [`MonotonicTime`] in milliseconds.
-    schedule_started_ms: AtomicU64,
-    /// Why the last scheduled backup failed.
-    last_failure: Mutex<Option<String>>,
-    /// When this node was last up to date with its backup schedule, as a [`MonotonicTime`] in
-    /// milliseconds.
-    last_up_to_date_ms: AtomicU64,
+    directory_status: Mutex<ScheduleStatus>,
+    s3_status: Mutex<ScheduleStatus>,
     /// Tracks whether the cluster has a recent automatic backup.
     coverage: Coverage,
     chains: LocalChains,
@@ -167,9 +163,8 @@ impl Backups {
             store: runtime.store.clone(),
             permits: runtime.permits.clone(),
             configuration: runtime.configuration.clone(),
-            schedule_started_ms: AtomicU64::new(MonotonicTime::now().as_millis()),
-            last_failure: Mutex::default(),
-            last_up_to_date_ms: AtomicU64::new(MonotonicTime::now().as_millis()),
+            directory_status: Mutex::default(),
+            s3_status: Mutex::default(),
             coverage: Coverage::new(),
             chains: LocalChains::default(),
             restore_attempts: RunningAttempts::default(),

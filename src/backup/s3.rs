@@ -8,9 +8,9 @@ mod client;
 mod error;
 mod objects;
 mod retention;
-mod scheduler;
 pub mod trial;
 mod upload;
+mod writer;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -24,15 +24,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use self::client::{Client, MultipartUpload, with_timeout};
+use self::client::{Client, with_timeout};
 use self::error::S3Error;
 use self::objects::Object;
-use self::scheduler::UploadAnnouncement;
+use self::writer::UploadAnnouncement;
 use super::restore::listed::fetch_and_run;
 use super::restore::{RestoreOptions, RestoreReport};
 use super::room::SpaceBudget;
 use super::{Backups, encryption, refusal_error};
-use ringfort_base::time::{self, MonotonicTime};
+use ringfort_base::time;
 use ringfort_base::{sort, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
@@ -64,37 +64,10 @@ const EMPTY_SUFFIX: &str = ".empty";
 
 pub struct S3Backups {
     backups: Arc<Backups>,
-    status: Mutex<UploadStatus>,
-    /// The upload that this node has begun and not completed.
-    unfinished_upload: Mutex<Option<(S3Folder, MultipartUpload)>>,
+    /// What this node tells its peers about its uploads.
+    announcement: Mutex<UploadAnnouncement>,
     upload_count: AtomicU64,
     failure_count: AtomicU64,
-}
-
-/// The state of the scheduled uploads since the settings last changed.
-struct UploadStatus {
-    /// What this node tells its peers about its uploads.
-    announcement: UploadAnnouncement,
-    failure: Option<String>,
-    /// When the cluster was last up to date with its upload schedule.
-    last_up_to_date_at: MonotonicTime,
-}
-
-impl UploadStatus {
-    fn new() -> Self {
-        Self {
-            announcement: UploadAnnouncement::default(),
-            failure: None,
-            last_up_to_date_at: MonotonicTime::now(),
-        }
-    }
-
-    fn record_success(&mut self) {
-        *self = Self {
-            announcement: std::mem::take(&mut self.announcement),
-            ..Self::new()
-        };
-    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -192,8 +165,7 @@ impl S3Backups {
     pub fn new(backups: Arc<Backups>) -> Self {
         Self {
             backups,
-            status: Mutex::new(UploadStatus::new()),
-            unfinished_upload: Mutex::default(),
+            announcement: Mutex::default(),
             upload_count: AtomicU64::default(),
             failure_count: AtomicU64::default(),
         }
@@ -340,22 +312,7 @@ impl S3Backups {
     pub fn upload_failure(&self) -> Option<String> {
         let settings = self.backups.configuration.current();
         let schedule = settings.s3_backups.as_ref()?;
-        let status = self.status.lock();
-        let now = MonotonicTime::now();
-
-        let overdue_text = || {
-            format!(
-                "none was finished for {} minutes",
-                now.since(status.last_up_to_date_at).as_secs() / 60
-            )
-        };
-        let failure = status.failure.clone().or_else(|| {
-            schedule
-                .has_missed_backup(status.last_up_to_date_at.as_millis(), now.as_millis())
-                .then(overdue_text)
-        });
-        drop(status);
-        failure.or_else(|| self.backups.chain_failure(Destination::S3))
+        self.backups.schedule_failure(Destination::S3, schedule)
     }
 }
 

@@ -10,7 +10,8 @@ use ringfort_admin::access::departure::DepartureProgress;
 use ringfort_apps::host::{AlarmPeriodStart, Host};
 use ringfort_backup::chain::check::CheckProgress;
 use ringfort_backup::chain::extend::{DirectoryIncrements, S3Increments};
-use ringfort_backup::scheduler::{AttemptHistory, LastCleanup};
+use ringfort_backup::default_dir::cleanup::LastCleanup;
+use ringfort_backup::scheduler::Scheduler;
 use ringfort_base::tasks::{self, Kind, WorkerState};
 use ringfort_base::tick;
 use ringfort_cluster::handoff::HandoffDriver;
@@ -57,13 +58,13 @@ pub fn start_service_workers(node: &Node) {
     spawn::<PurgeTaskState>(node, &node.repair);
     spawn(node, &node.clock);
 
-    spawn::<Option<AttemptHistory>>(node, &node.backups);
+    spawn(node, &Arc::new(Scheduler(Arc::clone(&node.backups))));
+    spawn(node, &Arc::new(Scheduler(Arc::clone(&node.s3_backups))));
     spawn::<LastCleanup>(node, &node.backups);
     spawn::<()>(node, &node.backups);
     spawn::<DirectoryIncrements>(node, &node.backups);
     spawn::<S3Increments>(node, &node.backups);
     spawn::<CheckProgress>(node, &node.backups);
-    spawn(node, &node.s3_backups);
     spawn::<Option<_>>(node, &node.black_box);
 
     spawn::<Option<_>>(node, &node.identity_files);

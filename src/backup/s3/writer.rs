@@ -6,17 +6,17 @@
 //! peer has also announced an attempt. A network partition can still lead to two uploads. One node
 //! then aborts the other node's upload.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
 
 use super::client::{Client, MultipartUpload};
 use super::objects::Listing;
 use super::upload::{PartSplitter, part_bytes};
 use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD, trial};
+use crate::Backups;
+use crate::scheduler::{Attempt, AttemptOutcome, BaseWriter, Failure};
 use ringfort_base::time;
 use ringfort_proto::control::chains::Destination;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
@@ -26,7 +26,6 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::s3::S3Folder;
-use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The range of the random delay between two checks for a due backup. The jitter makes it unlikely
 /// that two nodes announce an attempt at the same time.
@@ -62,9 +61,12 @@ pub struct UploadAnnouncement {
 }
 
 /// The state that carries over from one check for a due backup to the next.
-struct AttemptHistory {
-    failure_count: u32,
-    next_attempt_at: Instant,
+#[derive(Default)]
+pub struct WriterState {
+    /// The upload that this node has begun and not completed.
+    unfinished_upload: Option<(S3Folder, MultipartUpload)>,
+    /// When the upload was last skipped because the cluster was empty.
+    skipped_at: Option<Instant>,
     /// When a peer was last seen uploading. This node does not upload while the field is set. It is
     /// cleared once all peers respond and none is uploading, or after `TAKEOVER_DELAY`.
     peer_seen_uploading_at: Option<Instant>,
@@ -75,52 +77,13 @@ struct AnnouncementGuard<'s>(&'s S3Backups);
 
 impl Drop for AnnouncementGuard<'_> {
     fn drop(&mut self) {
-        self.0.status.lock().announcement.is_uploading = false;
+        self.0.announcement.lock().is_uploading = false;
     }
 }
 
 impl S3Backups {
     pub fn announcement(&self) -> UploadAnnouncement {
-        self.status.lock().announcement.clone()
-    }
-
-    async fn run_upload_loop(&self, schedule: &Schedule<S3Folder>) {
-        self.status.lock().announcement.folder_fingerprint = schedule.dir.fingerprint();
-        let mut history = AttemptHistory {
-            failure_count: 0,
-            next_attempt_at: time::mono(),
-            peer_seen_uploading_at: None,
-        };
-
-        loop {
-            sleep(Duration::from_millis(
-                CHECK_JITTER_MS / 8 + random_u64() % CHECK_JITTER_MS,
-            ))
-            .await;
-            let started_at = time::mono();
-            let Err(error) = self.upload_if_due(schedule, &mut history).await else {
-                continue;
-            };
-            self.abort_unfinished_upload().await;
-
-            self.failure_count.fetch_add(1, Ordering::Relaxed);
-            history.failure_count += 1;
-            history.next_attempt_at = time::mono()
-                + (started_at.elapsed() * RETRY_DELAY_FACTOR)
-                    .min(schedule.interval / 4)
-                    .max(RETRY_DELAY_MIN);
-
-            // Report the first failure only if it is an S3 error and the S3 credentials are set.
-            // Any other first failure may only mean that the nodes are starting, or that an admin
-            // is still entering the settings. Report every later failure.
-            if history.failure_count > 1
-                || (matches!(error, NodeError::S3(_)) && schedule.dir.has_credentials())
-            {
-                tracing::error!(%error, "no backup was uploaded");
-                ringfort_runtime::worker::record_error(&error);
-                self.status.lock().failure = Some(error.to_string());
-            }
-        }
+        self.announcement.lock().clone()
     }
 
     /// Records the time of the newest existing backup, and returns whether another backup is due.
@@ -134,20 +97,19 @@ impl S3Backups {
             .is_idle(schedule, now_ms)
             .then(|| schedule.last_scheduled_ms(now_ms, (0, 1)));
         let needs_base = self.backups.needs_base(Destination::S3);
-        let mut status = self.status.lock();
+        let mut announcement = self.announcement.lock();
         let known_times = backup_times
             .into_iter()
             .chain(skipped_backup_ms)
-            .chain([status.announcement.newest_backup_ms]);
+            .chain([announcement.newest_backup_ms]);
         let newest_ms = schedule.newest_backup_ms(known_times, now_ms).unwrap_or(0);
         self.backups.coverage.record_upload(newest_ms);
 
         let is_due = schedule.is_due(newest_ms, now_ms, (0, 1));
-        let previous_newest_ms =
-            std::mem::replace(&mut status.announcement.newest_backup_ms, newest_ms);
+        let previous_newest_ms = std::mem::replace(&mut announcement.newest_backup_ms, newest_ms);
         if newest_ms > previous_newest_ms && (previous_newest_ms > 0 || !is_due) {
-            status.announcement.prune_failure = None;
-            status.record_success();
+            announcement.prune_failure = None;
+            self.backups.s3_status.lock().record_up_to_date();
         }
         is_due || needs_base
     }
@@ -169,21 +131,20 @@ impl S3Backups {
     async fn upload_if_due(
         &self,
         schedule: &Schedule<S3Folder>,
-        history: &mut AttemptHistory,
-    ) -> Result<(), NodeError> {
+        state: &mut WriterState,
+        attempt: Attempt,
+    ) -> Result<AttemptOutcome, NodeError> {
         let cluster = &self.backups.cluster;
         if !self.record_newest_and_check_due(schedule, None) {
-            history.failure_count = 0;
-            return Ok(());
+            return Ok(AttemptOutcome::NotDue);
         }
 
-        // Skip the backup during a full restore, but do not record a success, so that the alarm for
-        // overdue backups can still fire. The alarm is justified: the restored buckets may already
-        // accept writes, and no backup covers those writes.
-        let may_attempt = history.next_attempt_at <= time::mono()
-            && !self.backups.control.state().is_full_restore_unfinished();
-        let wants_to_upload = may_attempt && history.peer_seen_uploading_at.is_none();
-        self.status.lock().announcement.is_uploading = wants_to_upload;
+        let was_just_skipped = state
+            .skipped_at
+            .is_some_and(|at| at.elapsed() < RETRY_DELAY_MIN);
+        let wants_to_upload =
+            attempt.may_write && !was_just_skipped && state.peer_seen_uploading_at.is_none();
+        self.announcement.lock().is_uploading = wants_to_upload;
         let _announcement_guard = AnnouncementGuard(self);
 
         let local_announcement = UploadAnnouncement {
@@ -196,25 +157,25 @@ impl S3Backups {
                 local_announcement
             })
             .await;
-        history
+        state
             .peer_seen_uploading_at
             .take_if(|seen_at| unreachable_peers.is_empty() || seen_at.elapsed() >= TAKEOVER_DELAY);
         if announcements
             .iter()
             .any(|announcement| announcement.is_uploading)
         {
-            history.peer_seen_uploading_at = Some(time::mono());
+            state.peer_seen_uploading_at = Some(time::mono());
         }
 
         let peer_backup_times = announcements
             .iter()
             .filter(|announcement| announcement.folder_fingerprint == folder_fingerprint)
             .map(|announcement| announcement.newest_backup_ms);
-        if !self.record_newest_and_check_due(schedule, peer_backup_times)
-            || !wants_to_upload
-            || history.peer_seen_uploading_at.is_some()
-        {
-            return Ok(());
+        if !self.record_newest_and_check_due(schedule, peer_backup_times) {
+            return Ok(AttemptOutcome::NotDue);
+        }
+        if !wants_to_upload || state.peer_seen_uploading_at.is_some() {
+            return Ok(AttemptOutcome::Deferred);
         }
         if announcements.len() <= unreachable_peers.len() {
             return Err(NodeError::TooFewOwners {
@@ -223,7 +184,7 @@ impl S3Backups {
             });
         }
 
-        self.upload_and_prune(schedule, history).await
+        self.upload_and_prune(schedule, state).await
     }
 
     /// Uploads a backup if the listing confirms that one is due, then prunes old ones. The caller
@@ -231,8 +192,8 @@ impl S3Backups {
     async fn upload_and_prune(
         &self,
         schedule: &Schedule<S3Folder>,
-        history: &mut AttemptHistory,
-    ) -> Result<(), NodeError> {
+        state: &mut WriterState,
+    ) -> Result<AttemptOutcome, NodeError> {
         let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
         let initial_listing = client.list().await?;
         let cluster_backups = self.this_cluster_backups(&initial_listing);
@@ -244,7 +205,7 @@ impl S3Backups {
             schedule,
             visible_backups.map(|(summary, _)| summary.started_at_ms),
         ) {
-            return Ok(());
+            return Ok(AttemptOutcome::NotDue);
         }
 
         // An empty cluster (no buckets and no tasks) may be waiting to be restored from another
@@ -268,17 +229,14 @@ impl S3Backups {
                     .all
                     .is_empty())
         {
-            self.status.lock().record_success();
-            history.next_attempt_at = time::mono() + RETRY_DELAY_MIN;
-            return Ok(());
+            state.skipped_at = Some(time::mono());
+            return Ok(AttemptOutcome::UpToDate);
         }
 
-        let (new_backup, listing) =
-            Box::pin(self.upload(&self.client(schedule.dir.clone(), TRANSFER_RETRY_PERIOD)))
-                .await?;
+        let upload_client = self.client(schedule.dir.clone(), TRANSFER_RETRY_PERIOD);
+        let (new_backup, listing) = Box::pin(self.upload(&upload_client, state)).await?;
         self.upload_count.fetch_add(1, Ordering::Relaxed);
         self.record_newest_and_check_due(schedule, Some(new_backup.started_at_ms));
-        self.status.lock().record_success();
 
         // S3 Object Lock or a restrictive policy may prevent deletions. A failed deletion is only a
         // warning, because the new backup is stored.
@@ -292,9 +250,9 @@ impl S3Backups {
         }
         if let Err(error) = Box::pin(self.prune(&client, schedule, &listing, new_backup)).await {
             tracing::warn!(error = error.text, "old backups stay in S3");
-            self.status.lock().announcement.prune_failure = Some(error.text);
+            self.announcement.lock().prune_failure = Some(error.text);
         }
-        Ok(())
+        Ok(AttemptOutcome::UpToDate)
     }
 
     /// Aborts this cluster's unfinished uploads, and the old unfinished uploads of other clusters.
@@ -319,25 +277,13 @@ impl S3Backups {
         Ok(())
     }
 
-    async fn abort_unfinished_upload(&self) {
-        let Some((folder, upload)) = self.unfinished_upload.lock().take() else {
-            return;
-        };
-        if let Err(error) = self
-            .client(folder, SHORT_RETRY_PERIOD)
-            .abort_upload(&upload)
-            .await
-        {
-            tracing::warn!(
-                error = error.text,
-                "an unfinished upload stays in S3 until the next attempt"
-            );
-        }
-    }
-
     /// Uploads a backup. Returns the backup's summary, and a listing of the folder that includes
     /// the backup.
-    async fn upload(&self, client: &Client) -> Result<(SavedBackup, Listing), NodeError> {
+    async fn upload(
+        &self,
+        client: &Client,
+        state: &mut WriterState,
+    ) -> Result<(SavedBackup, Listing), NodeError> {
         let cluster = &self.backups.cluster;
         let started_at_ms = cluster.earliest_time_ms();
         let (backup, chain) = self.backups.start_automatic_backup(Destination::S3).await?;
@@ -358,10 +304,10 @@ impl S3Backups {
             is_encrypted: backup.name.ends_with(ENCRYPTED_SUFFIX),
         };
         let upload: MultipartUpload = client.create_upload(&name.to_string()).await?;
-        *self.unfinished_upload.lock() = Some((client.folder.clone(), upload.clone()));
+        state.unfinished_upload = Some((client.folder.clone(), upload.clone()));
 
         let listing = parts.upload_all(client, &upload, part).await?;
-        *self.unfinished_upload.lock() = None;
+        state.unfinished_upload = None;
         let bytes = parts.digest.bytes;
         tracing::info!(name = upload.name, bytes, "a backup was uploaded");
 
@@ -383,46 +329,75 @@ impl S3Backups {
     }
 }
 
-/// Uploads backups when they are due. Each call of `work` runs until the backup settings change.
-impl Worker for S3Backups {
+impl BaseWriter for S3Backups {
     const NAME: &str = "backups to S3";
-    const STOP: Stop = Stop::Cancel;
+    const DESTINATION: Destination = Destination::S3;
 
-    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
-        let mut settings = self.backups.configuration.watch();
-        let relevant_settings = |it: &Settings| {
-            (
-                it.s3_backups.clone(),
-                it.backup_excluded_buckets.clone(),
-                it.backup_keys.is_empty(),
-            )
+    type Location = S3Folder;
+    type State = WriterState;
+
+    fn backups(&self) -> &Backups {
+        &self.backups
+    }
+
+    fn schedule(settings: &Settings) -> Option<&Schedule<S3Folder>> {
+        settings.s3_backups.as_ref()
+    }
+
+    fn has_destination_changed(previous: &Settings, current: &Settings) -> bool {
+        current.s3_backups != previous.s3_backups
+    }
+
+    async fn reset(&self, _: Option<&Settings>, current: &Settings) -> WriterState {
+        *self.announcement.lock() = UploadAnnouncement {
+            folder_fingerprint: Self::schedule(current).map_or_default(|it| it.dir.fingerprint()),
+            ..UploadAnnouncement::default()
         };
-        let current_settings = relevant_settings(&settings.borrow_and_update());
-
-        *self.status.lock() = super::UploadStatus::new();
         self.backups.coverage.record_upload(0);
-        self.backups.coverage.request_poll();
-        let Some(schedule) = &current_settings.0 else {
-            return Wake::Signal;
+        WriterState::default()
+    }
+
+    fn first_check_delay() -> Duration {
+        Self::check_interval()
+    }
+
+    fn check_interval() -> Duration {
+        Duration::from_millis(CHECK_JITTER_MS / 8 + random_u64() % CHECK_JITTER_MS)
+    }
+
+    async fn write_if_due(
+        &self,
+        schedule: &Schedule<S3Folder>,
+        state: &mut WriterState,
+        attempt: Attempt,
+    ) -> Result<AttemptOutcome, NodeError> {
+        let result = self.upload_if_due(schedule, state, attempt).await;
+        self.failure_count
+            .fetch_add(result.is_err().into(), Ordering::Relaxed);
+        result
+    }
+
+    async fn clean_up(&self, state: &mut WriterState) {
+        let Some((folder, upload)) = state.unfinished_upload.take() else {
+            return;
         };
-
-        tokio::select! {
-            _ = async { settings.wait_for(|next| relevant_settings(next) != current_settings).await.is_ok() } => {}
-            () = Box::pin(self.run_upload_loop(schedule)) => {}
+        let client = self.client(folder, SHORT_RETRY_PERIOD);
+        if let Err(error) = client.abort_upload(&upload).await {
+            tracing::warn!(
+                error = error.text,
+                "an unfinished upload stays in S3 until the next attempt"
+            );
         }
-        self.abort_unfinished_upload().await;
-        Wake::Now
     }
 
-    async fn signal(&self, _: &mut ()) {
-        let mut settings = self.backups.configuration.watch();
-        let _channel_is_open = settings
-            .wait_for(|it| it.s3_backups.is_some())
-            .await
-            .is_ok();
+    fn is_destination_error(schedule: &Schedule<S3Folder>, error: &NodeError) -> bool {
+        // Without credentials, an admin may still be entering the settings.
+        matches!(error, NodeError::S3(_)) && schedule.dir.has_credentials()
     }
 
-    async fn finish(self: &Arc<Self>, _: &mut ()) {
-        self.abort_unfinished_upload().await;
+    fn retry_delay(schedule: &Schedule<S3Folder>, failure: &Failure) -> Duration {
+        (failure.duration * RETRY_DELAY_FACTOR)
+            .min(schedule.interval / 4)
+            .max(RETRY_DELAY_MIN)
     }
 }
