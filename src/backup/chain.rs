@@ -26,6 +26,7 @@ use ringfort_kv::snapshot::increment::Increment;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::chains::{Chain, ChainCommand, Conditions, Destination, Tip};
+use ringfort_proto::kv::backup::chain_files::BaseTime;
 use ringfort_proto::level::FormatLevel;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
@@ -46,13 +47,11 @@ pub(crate) struct LocalChains {
     /// The ids of the chains whose bases this node is writing.
     writing_bases: Arc<Mutex<BTreeSet<u64>>>,
     by_destination: Mutex<BTreeMap<Destination, DestinationState>>,
-    /// When a damaged or missing file was last found, and its description.
-    damage: Mutex<Option<(Instant, String)>>,
     pub folder_sizes: folder::Sizes,
     pub counters: extend::Counters,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct DestinationState {
     /// Why this node's attempts to start or extend a chain fail.
     failure: Option<String>,
@@ -66,12 +65,32 @@ struct DestinationState {
     has_stored_base: bool,
 }
 
+impl DestinationState {
+    /// How long this node must still wait before it replaces another failed chain.
+    fn replacement_delay(&self) -> Duration {
+        self.last_replacement
+            .map_or_default(|(began_at, gap)| gap.saturating_sub(began_at.elapsed()))
+    }
+
+    /// Why the destination has no chain, if that deserves an alarm.
+    fn missing_chain_reason(&self) -> Option<String> {
+        if self.failure.is_some() {
+            return self.failure.clone();
+        }
+
+        let needed_for = self.base_needed_since?.elapsed();
+        let is_late = needed_for > MISSING_CHAIN_TOLERANCE || !self.replacement_delay().is_zero();
+        is_late.then(|| "they wait for the next full backup".to_owned())
+    }
+}
+
 /// A chain whose base is being written.
 pub(crate) struct NewChain {
     registration: Registration,
     /// The chain's first revision, apart from the name and size of the base.
     chain: Chain,
     tip: Tip,
+    pub base_time: BaseTime,
     pub snapshot: Arc<Snapshot>,
 }
 
@@ -84,13 +103,6 @@ struct Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.writing_bases.lock().remove(&self.id);
-    }
-}
-
-impl NewChain {
-    /// The time of the base's snapshot.
-    pub fn at_ms(&self) -> u64 {
-        self.tip.newest_ms
     }
 }
 
@@ -199,14 +211,8 @@ impl Backups {
             }
             Destination::S3 => Duration::ZERO,
         };
-        local_state
-            .base_needed_since
-            .get_or_insert_with(time::mono)
-            .elapsed()
-            >= stagger
-            && local_state
-                .last_replacement
-                .is_none_or(|(began_at, gap)| began_at.elapsed() >= gap)
+        let needed_since = local_state.base_needed_since.get_or_insert_with(time::mono);
+        needed_since.elapsed() >= stagger && local_state.replacement_delay().is_zero()
     }
 
     /// Registers a chain and takes the snapshot of its base. `None` if the backup gets no
@@ -278,8 +284,11 @@ impl Backups {
             writer,
             &self.excluded_buckets(),
         );
+        let history = state.sections.backup_histories.get(&destination);
+        let clock_epoch = history.map_or_default(|it| it.clock_epoch);
         Ok(NewChain {
             registration,
+            base_time: BaseTime { at_ms, clock_epoch },
             chain: Chain {
                 revision: 1,
                 cursor: changes.into_cursor(),
@@ -381,17 +390,10 @@ impl Backups {
 
         self.chain_settings_digest(destination)?;
         let state = self.control.state();
-        let (failure, base_needed_since) = self
-            .chains
-            .by_destination
-            .lock()
-            .get(&destination)
-            .map_or_default(|it| (it.failure.clone(), it.base_needed_since));
+        let local_state = self.chains.by_destination.lock().get(&destination).cloned();
+        let local_state = local_state.unwrap_or_default();
         let Some((id, chain, _)) = state.sections.backup_chains.active(destination) else {
-            let is_overdue =
-                base_needed_since.is_some_and(|since| since.elapsed() > MISSING_CHAIN_TOLERANCE);
-            let reason = failure
-                .or_else(|| is_overdue.then(|| "they wait for the next full backup".to_owned()))?;
+            let reason = local_state.missing_chain_reason()?;
             return Some(format!("increments cannot start: {reason}"));
         };
 
@@ -403,7 +405,7 @@ impl Backups {
             ..
         } = self.conditions(id, chain);
         let age = Duration::from_millis(now_ms.saturating_sub(chain.current_at_ms));
-        let reason = match failure {
+        let reason = match local_state.failure {
             Some(reason)
                 if age
                     > interval

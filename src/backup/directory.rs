@@ -232,9 +232,10 @@ impl Backups {
         .await?;
 
         if let Some(chain) = chain {
-            let (at_ms, bytes) = (chain.at_ms(), digest.bytes);
-            let create_folder =
-                worker::run_blocking_io(ACTIVITY, move || folder::create(&path, at_ms, &digest));
+            let (base_time, bytes) = (chain.base_time, digest.bytes);
+            let create_folder = worker::run_blocking_io(ACTIVITY, move || {
+                folder::create(&path, base_time, &digest)
+            });
             self.complete_chain(chain, (name, bytes), create_folder)
                 .await;
         }

@@ -2,12 +2,15 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use serde_json::{Value, json};
+
 use crate::Backups;
+use crate::chain::catalog::BackupPlace;
 use crate::coverage::CoverageState;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
 /// The delay before the alarm about a missing backup is raised. After a forward clock jump, all
@@ -69,6 +72,7 @@ impl Subsystem for Backups {
     fn findings(&self) -> Vec<Finding> {
         let findings = [
             self.missing_backup_finding(),
+            self.damaged_backup_finding(),
             self.restored_copy_finding(),
             self.recovered_buckets_finding(),
         ];
@@ -78,13 +82,58 @@ impl Subsystem for Backups {
     fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         self.failed_backup_finding(this_node)
             .into_iter()
-            .chain(self.damaged_backup_finding(this_node))
             .chain(self.interrupted_restore_finding())
             .collect()
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        let counters = &self.chains.counters;
+        let chains =
+            [BackupPlace::Machines, BackupPlace::S3].map(|place| self.describe_chains(place));
+        let document = json!({
+            "state": self.coverage.state(),
+            "newest": self.coverage.newest_backup_ms().map(time::rfc3339),
+            "increments": counters.increments,
+            "increment_bytes": counters.increment_bytes,
+            "failed": counters.failures,
+            "checked": counters.checked_bytes,
+            "chains": Vec::from_iter(chains.into_iter().flatten()),
+        });
+        Some(BundlePart::new("backups", async { document }))
     }
 }
 
 impl Backups {
+    /// The active chain of a place and the holes in its history. `None` if it never had a chain.
+    fn describe_chains(&self, place: BackupPlace) -> Option<Value> {
+        let state = self.control.state();
+        let history = state.sections.backup_histories.get(&place.destination())?;
+        let active = state.sections.backup_chains.active(place.destination());
+        let active = active.map(|(_, chain, tip)| {
+            json!({
+                "node": chain.writer,
+                "until": time::rfc3339(chain.current_at_ms),
+                "bytes": tip.base_bytes,
+                "increments": tip.increment_count,
+                "increment_bytes": tip.increment_bytes,
+            })
+        });
+
+        let interval = self.configuration.current().backup_increment_interval;
+        let holes = history.holes(|_| true, interval.unwrap_or_default());
+        let holes = holes.into_iter().map(|hole| {
+            let until = (hole.end < u64::MAX).then(|| time::rfc3339(hole.end));
+            json!({ "since": time::rfc3339(hole.start), "until": until })
+        });
+        Some(json!({
+            "kind": place,
+            "active": active,
+            "holes": Vec::from_iter(holes),
+            "damaged": history.damage.len(),
+            "epoch": history.clock_epoch,
+        }))
+    }
+
     fn missing_backup_finding(&self) -> Option<Finding> {
         if self.coverage.state() != CoverageState::Missing {
             return None;
@@ -105,11 +154,19 @@ impl Backups {
         })
     }
 
-    fn damaged_backup_finding(&self, this_node: Subject) -> Option<Finding> {
-        let cause = format!("It found that {}.", self.recent_damage()?);
+    fn damaged_backup_finding(&self) -> Option<Finding> {
+        let cause = format!(
+            "A check of the backups found that {}.",
+            self.recent_damage()?
+        );
         let remedy = "A new full backup follows by itself if the newest one is affected. Check the disk or storage \
             that holds the backups, and whether another program deletes files there.";
-        Some(Finding::new(Code::BackupDamaged, this_node, cause, remedy))
+        Some(Finding::new(
+            Code::BackupDamaged,
+            Subject::Cluster,
+            cause,
+            remedy,
+        ))
     }
 
     fn failed_backup_finding(&self, this_node: Subject) -> Option<Finding> {

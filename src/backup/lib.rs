@@ -333,7 +333,7 @@ impl Backups {
         }
 
         let (started_at_ms, snapshot) = match chain {
-            Some(chain) => (chain.at_ms(), Some(Arc::clone(&chain.snapshot))),
+            Some(chain) => (chain.base_time.at_ms, Some(Arc::clone(&chain.snapshot))),
             None => (
                 self.cluster.earliest_time_ms(),
                 Box::pin(self.take_snapshot_if_needed()).await?,

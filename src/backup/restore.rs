@@ -823,11 +823,16 @@ fn check_selection(
             "there is no bucket `{bucket}` in this backup (`{flag}`); it has {saved_names}"
         )));
     }
-    if let Some(bucket) = &options.bucket
-        && selected_headers.iter().any(|header| header.omits_values)
-    {
+    match (&options.bucket, selected_headers.first()) {
+        (Some(name), Some(header)) => check_has_values(name, header),
+        _ => Ok(()),
+    }
+}
+
+fn check_has_values(name: &str, header: &BucketHeader) -> Result<(), NodeError> {
+    if header.omits_values {
         return Err(refusal_error(format!(
-            "the values of bucket `{bucket}` were left out of this backup by `backup_without`"
+            "the values of bucket `{name}` were left out of this backup by `backup_without`"
         )));
     }
     Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
@@ -13,6 +14,7 @@ use crate::s3::chain::S3Store;
 use crate::{Backups, files, refusal_error};
 use ringfort_base::id::NodeId;
 use ringfort_base::{sort, time};
+use ringfort_proto::control::chains::history;
 use ringfort_proto::control::chains::{Chains, Destination};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::kv::backup::chain_files::{self, ChainFiles, Checksum, Gap};
@@ -46,6 +48,13 @@ impl BackupPlace {
         match self {
             Self::Machines => "machines",
             Self::S3 => "s3",
+        }
+    }
+
+    pub(crate) fn destination(self) -> Destination {
+        match self {
+            Self::Machines => Destination::Directory,
+            Self::S3 => Destination::S3,
         }
     }
 
@@ -120,6 +129,13 @@ pub(crate) struct ChainFile {
     pub previous_ms: Option<u64>,
 }
 
+/// A damaged or missing file of a chain.
+pub(crate) struct ChainFault {
+    /// The chain restores no time after this one. It is 0 if the base is affected.
+    pub intact_until_ms: u64,
+    pub description: String,
+}
+
 /// A moment that can be restored.
 pub(crate) struct RestorePoint {
     pub base: Base,
@@ -133,6 +149,7 @@ pub(crate) struct RestorePoint {
 struct Candidate<'b> {
     base: &'b Base,
     moment_ms: u64,
+    clock_epoch: u32,
     files: Result<Vec<ChainFile>, Gap>,
     /// Whether the chain still takes increments.
     is_active: bool,
@@ -184,17 +201,20 @@ impl Base {
         Ok([base].into_iter().chain(increments).collect())
     }
 
-    pub fn describe_gap(&self, gap: Gap) -> String {
-        format!(
-            "the increment {}/ringfort-{}-… {} is missing, so its chain can be restored only up to {}",
-            chain_files::folder_of(&self.file.name),
-            gap.missing_ms,
-            self.place().phrase(),
-            time::rfc3339(gap.intact_until_ms)
-        )
+    pub fn missing_file_fault(&self, gap: Gap) -> ChainFault {
+        ChainFault {
+            intact_until_ms: gap.intact_until_ms,
+            description: format!(
+                "the increment {}/ringfort-{}-… {} is missing, so its chain can be restored only up to {}",
+                chain_files::folder_of(&self.file.name),
+                gap.missing_ms,
+                self.place().phrase(),
+                time::rfc3339(gap.intact_until_ms)
+            ),
+        }
     }
 
-    pub fn describe_damage(&self, file: &ChainFile) -> String {
+    pub fn damaged_file_fault(&self, file: &ChainFile) -> ChainFault {
         let effect = match file.previous_ms {
             Some(previous_ms) => format!(
                 "its chain can be restored only up to {}",
@@ -205,11 +225,14 @@ impl Base {
                 time::rfc3339(file.at_ms)
             ),
         };
-        format!(
-            "{} {} does not match its checksum, so {effect}",
-            file.path,
-            self.place().phrase()
-        )
+        ChainFault {
+            intact_until_ms: file.previous_ms.unwrap_or(0),
+            description: format!(
+                "{} {} does not match its checksum, so {effect}",
+                file.path,
+                self.place().phrase()
+            ),
+        }
     }
 }
 
@@ -417,19 +440,54 @@ impl Backups {
         let (groups, mut notes) = self.all_bases(None).await;
         let mut spans = Vec::new();
         for ((cluster, place), bases) in groups {
-            match self.span_of(&bases).await {
-                Ok(Some((from_ms, until_ms))) => spans.push(RestorableSpan {
+            let span = match self.span_of(&bases).await {
+                Ok(Some(span)) => span,
+                Ok(None) => continue,
+                Err(error) => {
+                    notes.push(error.to_string());
+                    continue;
+                }
+            };
+
+            let holes = self.holes_among(&bases).unwrap_or_default();
+            for (from_ms, until_ms) in history::periods_between(&holes, span) {
+                spans.push(RestorableSpan {
                     place,
+                    cluster: cluster.clone(),
                     of_this_cluster: cluster == self.cluster.identity.cluster.to_string(),
-                    cluster,
                     from: time::rfc3339(from_ms),
                     until: time::rfc3339(until_ms),
-                }),
-                Ok(None) => {}
-                Err(error) => notes.push(error.to_string()),
+                });
             }
         }
         RestorableSpans { spans, notes }
+    }
+
+    /// The periods that the chains of `bases` cannot restore. The bases must be all those of one
+    /// cluster in one place. `None` for another cluster, whose history is unknown here.
+    fn holes_among(&self, bases: &[Base]) -> Option<Vec<Range<u64>>> {
+        let base = bases.first()?;
+        if base.file.cluster != self.cluster.identity.cluster.to_string() {
+            return None;
+        }
+
+        let state = self.control.state();
+        let history = state
+            .sections
+            .backup_histories
+            .get(&base.place().destination())?;
+        let names: BTreeSet<_> = bases.iter().map(|it| it.file.name.as_str()).collect();
+        let interval = self.configuration.current().backup_increment_interval;
+        Some(history.holes(|name| names.contains(name), interval.unwrap_or_default()))
+    }
+
+    /// Whether the chains of the newest clock epoch are known to have saved `at_ms`. If so, a file of
+    /// an earlier epoch that is dated closer to `at_ms` has a wrong date.
+    fn is_in_newest_epoch(&self, bases: &[Base], at_ms: u64) -> bool {
+        match self.holes_among(bases) {
+            Some(holes) => !holes.iter().any(|hole| hole.contains(&at_ms)),
+            None => at_ms + NAME_TIME_SLACK_MS >= self.cluster.latest_time_ms(),
+        }
     }
 
     async fn span_of(&self, bases: &[Base]) -> Result<Option<(u64, u64)>, NodeError> {
@@ -516,7 +574,7 @@ impl Backups {
         Ok(RestorePoint {
             files: best
                 .files
-                .map_err(|gap| refusal_error(best.base.describe_gap(gap)))?,
+                .map_err(|gap| refusal_error(best.base.missing_file_fault(gap).description))?,
             base: best.base.clone(),
             at_ms: best.moment_ms,
             notes,
@@ -533,6 +591,7 @@ impl Backups {
         chainless_bases: &mut Vec<&'b Base>,
     ) -> Result<Option<Candidate<'b>>, NodeError> {
         let latest_name_ms = at_ms.saturating_add(NAME_TIME_SLACK_MS);
+        let prefers_newest_epoch = self.is_in_newest_epoch(bases, at_ms);
         let mut candidates = Vec::new();
         for base in bases {
             if base.name_ms() > latest_name_ms {
@@ -556,13 +615,16 @@ impl Backups {
             let candidate = Candidate {
                 base,
                 moment_ms,
+                clock_epoch: chain.clock_epoch,
                 files: base.files_for(&chain, moment_ms),
                 is_active: tip.is_some(),
             };
 
-            // An earlier chain has nothing newer than the active chain's increments, although a
-            // clock that was ahead may have given its files later times.
-            if candidate.is_active && (moment_ms > chain.base_ms || tip_ms.is_some()) {
+            // An earlier chain has nothing newer than the active chain's increments.
+            if prefers_newest_epoch
+                && candidate.is_active
+                && (moment_ms > chain.base_ms || tip_ms.is_some())
+            {
                 return Ok(Some(candidate));
             }
             candidates.push(candidate);
@@ -570,7 +632,10 @@ impl Backups {
                 break;
             }
         }
-        Ok(candidates.into_iter().rev().max_by_key(|it| it.moment_ms))
+
+        let rank =
+            |it: &Candidate<'_>| (prefers_newest_epoch.then_some(it.clock_epoch), it.moment_ms);
+        Ok(candidates.into_iter().rev().max_by_key(rank))
     }
 
     /// The cluster whose backups are restored, unless `origin` names one. Only an empty cluster takes

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::catalog::{Base, ChainFile};
+use super::catalog::{Base, ChainFault, ChainFile};
 use crate::Backups;
 use crate::digest::FileDigest;
 use ringfort_base::time;
-use ringfort_proto::control::chains::{Destination, Tip};
+use ringfort_proto::control::chains::history::Damage;
+use ringfort_proto::control::chains::{ChainCommand, Destination, Tip};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 
@@ -38,27 +39,57 @@ struct Checked {
 }
 
 impl Backups {
-    /// The description of the damage that was found in the last day.
+    /// The description of the damage that was found last, if that was within a day.
     pub(crate) fn recent_damage(&self) -> Option<String> {
-        let (found_at, description) = self.chains.damage.lock().clone()?;
-        (found_at.elapsed() < ALARM_DURATION).then_some(description)
+        let state = self.control.state();
+        let histories = state.sections.backup_histories.values();
+        let damage = histories
+            .flat_map(|it| &it.damage)
+            .max_by_key(|it| it.found_at_ms)?;
+
+        let age_ms = self.cluster.latest_time_ms().abs_diff(damage.found_at_ms);
+        (age_ms < time::millis(ALARM_DURATION)).then(|| damage.description.clone())
     }
 
-    /// Raises the alarm, and ends the chain of this base if it is active.
-    pub(crate) async fn report_damage(&self, base_name: &str, description: String) {
-        tracing::error!(description, "a backup is damaged");
-        *self.chains.damage.lock() = Some((time::mono(), description));
+    /// Raises the alarm, and ends the damaged chain if it is active.
+    pub(crate) async fn report_damage(
+        &self,
+        destination: Destination,
+        base_name: &str,
+        fault: ChainFault,
+    ) -> Result<(), NodeError> {
+        tracing::error!(description = fault.description, "a backup is damaged");
+        let damage = Damage {
+            base_name: base_name.to_owned(),
+            intact_until_ms: fault.intact_until_ms,
+            found_at_ms: self.cluster.latest_time_ms(),
+            description: fault.description,
+        };
 
+        self.propose(ChainCommand::ReportDamage {
+            destination,
+            damage,
+        })
+        .await?;
+        self.coverage.backup_needed.notify_one();
+        Ok(())
+    }
+
+    /// Records that a chain is intact up to `until_ms`. This clears its damage if an admin has put the
+    /// files back.
+    async fn report_intact(&self, base: &Base, until_ms: u64) -> Result<(), NodeError> {
+        let (destination, base_name) = (base.place().destination(), base.file.name.clone());
         let state = self.control.state();
-        for (id, chain) in &state.sections.backup_chains.by_id {
-            if chain
-                .tip
-                .as_ref()
-                .is_some_and(|tip| tip.base_name == base_name)
-            {
-                self.end_chain(*id, None).await;
-            }
+        let history = state.sections.backup_histories.get(&destination);
+        let damage = history.and_then(|it| it.damage_of(&base_name));
+        if damage.is_none_or(|it| it.intact_until_ms >= until_ms) {
+            return Ok(());
         }
+        self.propose(ChainCommand::ClearDamage {
+            destination,
+            base_name,
+        })
+        .await
     }
 
     async fn check_destination(
@@ -148,7 +179,12 @@ impl Backups {
                 "{} or the folder of its increments is missing or unreadable",
                 tip.base_name
             );
-            self.report_damage(&tip.base_name, description).await;
+            let fault = ChainFault {
+                intact_until_ms: 0,
+                description,
+            };
+            self.report_damage(destination, &tip.base_name, fault)
+                .await?;
         }
         Ok(())
     }
@@ -164,26 +200,37 @@ impl Backups {
         let Some(chain) = self.list_chain(base).await? else {
             return Ok(false);
         };
-        let newest_ms = newest_ms
-            .or(chain.moment_until(u64::MAX))
-            .unwrap_or(chain.base_ms);
-        let files = match base.files_for(&chain, newest_ms) {
-            Ok(files) => files,
-            Err(gap) => {
-                self.report_damage(&base.file.name, base.describe_gap(gap))
-                    .await;
-                return Ok(true);
-            }
-        };
+        let destination = base.place().destination();
+        let listed_ms = chain.moment_until(u64::MAX).unwrap_or(chain.base_ms);
+        let newest_ms = newest_ms.unwrap_or(listed_ms);
 
-        for file in files.iter().filter(|file| file.at_ms > since_ms) {
-            if !self.matches_checksum(base, file).await? {
-                self.report_damage(&base.file.name, base.describe_damage(file))
-                    .await;
-                break;
+        let fault = match base.files_for(&chain, newest_ms) {
+            Ok(files) => self.first_damaged_file(base, &files, since_ms).await?,
+            Err(gap) => Some(base.missing_file_fault(gap)),
+        };
+        match fault {
+            Some(fault) => {
+                self.report_damage(destination, &base.file.name, fault)
+                    .await?
             }
+            None if since_ms == 0 => self.report_intact(base, newest_ms).await?,
+            None => {}
         }
         Ok(true)
+    }
+
+    async fn first_damaged_file(
+        self: &Arc<Self>,
+        base: &Base,
+        files: &[ChainFile],
+        since_ms: u64,
+    ) -> Result<Option<ChainFault>, NodeError> {
+        for file in files.iter().filter(|file| file.at_ms > since_ms) {
+            if !self.matches_checksum(base, file).await? {
+                return Ok(Some(base.damaged_file_fault(file)));
+            }
+        }
+        Ok(None)
     }
 
     async fn matches_checksum(

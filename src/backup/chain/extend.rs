@@ -90,7 +90,7 @@ impl Backups {
                         return Wake::After(delay);
                     }
                 }
-                ChainStep::End => self.end_chain(id, Some(chain.revision)).await,
+                ChainStep::End => self.end_chain(id, chain).await,
                 ChainStep::ExtendAt(_) | ChainStep::Wait
                     if chain.tip.is_some()
                         && conditions.now_ms
@@ -105,7 +105,8 @@ impl Backups {
         wake
     }
 
-    pub(super) async fn end_chain(&self, id: u64, revision: Option<u64>) {
+    async fn end_chain(&self, id: u64, chain: &Chain) {
+        let revision = Some(chain.revision);
         match self.propose(ChainCommand::End { id, revision }).await {
             Ok(()) => self.coverage.backup_needed.notify_one(),
             Err(error) => worker::record_error(&error),
@@ -147,7 +148,7 @@ impl Backups {
                 self.record_chain_failure(chain.destination, &error);
 
                 if is_fatal_for_chain(&error) {
-                    self.end_chain(id, Some(chain.revision)).await;
+                    self.end_chain(id, chain).await;
                 }
             }
         }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::digest::FileDigest;
 use crate::{Backups, files};
 use ringfort_proto::kv::backup::Schedule;
-use ringfort_proto::kv::backup::chain_files::{self, INCREMENTS_FOLDER, Link};
+use ringfort_proto::kv::backup::chain_files::{self, BaseTime, INCREMENTS_FOLDER, Link};
 use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -34,7 +34,7 @@ pub(crate) fn list(folder: &Path) -> io::Result<Vec<(String, u64)>> {
 }
 
 /// Creates a chain's folder with the checksum of its base. Does blocking I/O.
-pub(crate) fn create(base_path: &Path, at_ms: u64, digest: &FileDigest) -> io::Result<()> {
+pub(crate) fn create(base_path: &Path, time: BaseTime, digest: &FileDigest) -> io::Result<()> {
     let folder = of_base(base_path);
     let parent = base_path.with_file_name(INCREMENTS_FOLDER);
     for dir in [&parent, &folder] {
@@ -44,7 +44,7 @@ pub(crate) fn create(base_path: &Path, at_ms: u64, digest: &FileDigest) -> io::R
     }
 
     let base_name = base_path.file_name().unwrap_or_default().to_string_lossy();
-    let path = folder.join(chain_files::base_checksum_name(at_ms, digest.checksum()));
+    let path = folder.join(chain_files::base_checksum_name(time, digest.checksum()));
     let mut file = files::create(&path, false)?;
     file.write_all(
         digest

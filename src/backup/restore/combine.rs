@@ -64,8 +64,8 @@ pub(super) struct Combiner {
     bucket: Option<OpenBucket>,
     /// The ids of the base's buckets, by name.
     base_ids: BTreeMap<String, u32>,
-    /// The names of all buckets at the moment, selected or not.
-    names: BTreeSet<String>,
+    /// All buckets at the moment, selected or not, by name.
+    headers: BTreeMap<String, BucketHeader>,
 }
 
 impl Combiner {
@@ -87,7 +87,7 @@ impl Combiner {
             phase: Phase::Parts,
             bucket: None,
             base_ids: BTreeMap::new(),
-            names: BTreeSet::new(),
+            headers: BTreeMap::new(),
         }
     }
 
@@ -136,8 +136,8 @@ impl Combiner {
         }
     }
 
-    /// Returns the complete backup, and the names of all buckets that existed at its moment.
-    pub fn finish(mut self) -> io::Result<(File, BTreeSet<String>)> {
+    /// Returns the complete backup, and all buckets that existed at its moment.
+    pub fn finish(mut self) -> io::Result<(File, BTreeMap<String, BucketHeader>)> {
         self.enter_phase(Phase::Undelivered)?;
         if self.selection.is_none() {
             let Self {
@@ -148,7 +148,7 @@ impl Combiner {
 
         let Output { writer, mut file } = self.output;
         file.write_all(&writer.finish()?)?;
-        Ok((file, self.names))
+        Ok((file, self.headers))
     }
 
     /// Writes everything that comes before `phase`.
@@ -167,7 +167,7 @@ impl Combiner {
                 .iter()
                 .flat_map(|it| it.buckets.clone());
             for header in Vec::from_iter(headers) {
-                if !self.names.contains(&header.name) {
+                if !self.headers.contains_key(&header.name) {
                     self.begin_bucket(header)?;
                     self.advance_to(None)?;
                 }
@@ -197,7 +197,7 @@ impl Combiner {
     }
 
     fn begin_bucket(&mut self, header: BucketHeader) -> io::Result<()> {
-        self.names.insert(header.name.clone());
+        self.headers.insert(header.name.clone(), header.clone());
         if self
             .selection
             .as_ref()

@@ -2,7 +2,7 @@
 //! are kept in a temporary index on the data disk, because they may not fit into memory. All
 //! functions block.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::{ControlFlow, Range};
@@ -24,6 +24,8 @@ const COPY_BYTES: u64 = 256 * 1024;
 /// The first byte of the index's keys for undelivered changes. The keys of rows begin with their
 /// [`Section`].
 const UNDELIVERED_TAG: u8 = u8::MAX - 1;
+/// The first byte of the index's keys for the changes in the outboxes of strong keys.
+const OUTBOX_TAG: u8 = u8::MAX - 2;
 /// An entry of the index is a line, which begins with `{`, or it is empty for a deleted key, or it
 /// begins with this byte and holds a range of the spool file.
 const SPOOLED_TAG: u8 = 0;
@@ -61,8 +63,8 @@ pub(super) struct Overlay {
     pub highest_ms: BTreeMap<u32, u64>,
     pub has_archives: bool,
     pub delivered: DeliveredChanges,
-    /// The changes in the outboxes of strong keys, by the index key of the row.
-    outboxes: BTreeMap<Vec<u8>, Vec<SavedChange>>,
+    /// The buckets for which an increment has saved an outbox. Other buckets skip its lookup.
+    buckets_with_outboxes: BTreeSet<u32>,
     position: ReadPosition,
 }
 
@@ -72,6 +74,8 @@ struct ReadPosition {
     section: Option<(u32, Section)>,
     /// The index key of the last value or file.
     row: Vec<u8>,
+    /// The number of changes in the outbox of that value.
+    outbox_len: u32,
     /// Where the lines of the last file begin in the spool file.
     file_start: u64,
     part: Option<Part>,
@@ -79,6 +83,10 @@ struct ReadPosition {
 
 fn row_key(bucket: u32, section: Section, key: &[u8]) -> Vec<u8> {
     [&[section as u8][..], &bucket.to_be_bytes(), key].concat()
+}
+
+fn outbox_key(row_key: &[u8], number: u32) -> Vec<u8> {
+    [&[OUTBOX_TAG], row_key, &number.to_be_bytes()].concat()
 }
 
 fn undelivered_key(change: &SavedChange) -> Option<Vec<u8>> {
@@ -111,7 +119,7 @@ impl Overlay {
             highest_ms: BTreeMap::new(),
             has_archives: false,
             delivered: DeliveredChanges::default(),
-            outboxes: BTreeMap::new(),
+            buckets_with_outboxes: BTreeSet::new(),
             position: ReadPosition::default(),
         })
     }
@@ -159,11 +167,12 @@ impl Overlay {
             Record::Abandoned {} => self.put_row(&[])?,
             Record::Undelivered(change) => match undelivered_key(change) {
                 Some(key) => self.put(&key, &serde_json::to_vec(change)?)?,
-                None => self
-                    .outboxes
-                    .entry(self.position.row.clone())
-                    .or_default()
-                    .push(change.clone()),
+                None => {
+                    self.buckets_with_outboxes.insert(current_bucket?);
+                    let key = outbox_key(&self.position.row, self.position.outbox_len);
+                    self.put(&key, &serde_json::to_vec(change)?)?;
+                    self.position.outbox_len += 1;
+                }
             },
             Record::Delivered(progress) => {
                 self.delivered.add(progress).ok_or_else(malformed_error)?
@@ -183,11 +192,22 @@ impl Overlay {
         *known_ms = highest_ms.max(*known_ms);
     }
 
-    /// Starts a new state of a key. Its outbox, if it has one, follows the key's line.
+    /// Starts a new state of a key. Deletes the key's old outbox; a new one follows the key's line.
     fn begin_row(&mut self, key: &[u8]) -> io::Result<()> {
         let (bucket, section) = self.position.section.ok_or_else(malformed_error)?;
         self.position.row = row_key(bucket, section, key);
-        self.outboxes.remove(&self.position.row);
+        self.position.outbox_len = 0;
+        if !self.buckets_with_outboxes.contains(&bucket) {
+            return Ok(());
+        }
+
+        for number in 0..u32::MAX {
+            let key = outbox_key(&self.position.row, number);
+            if !self.has_key(&key)? {
+                break;
+            }
+            self.index.apply_one(&key, None).map_err(io::Error::other)?;
+        }
         Ok(())
     }
 
@@ -313,14 +333,10 @@ impl Overlay {
         &self,
         mut visit: impl FnMut(SavedChange) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.outboxes
-            .values()
-            .flatten()
-            .cloned()
-            .try_for_each(&mut visit)?;
-        self.visit(&[UNDELIVERED_TAG], |entry| {
-            visit(serde_json::from_slice(entry)?)
-        })
+        for tag in [OUTBOX_TAG, UNDELIVERED_TAG] {
+            self.visit(&[tag], |entry| visit(serde_json::from_slice(entry)?))?;
+        }
+        Ok(())
     }
 
     fn visit(

@@ -1,7 +1,7 @@
 //! Restores the cluster, or some of its buckets, as they were at a time. The files of a backup
 //! chain are verified and combined before anything changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use tokio::sync::mpsc;
 use super::combine::Combiner;
 use super::listed::{fetch_and_run, with_keep_alive};
 use super::overlay::Overlay;
-use super::{RestoreOptions, RestoreReport};
-use crate::chain::catalog::{BackupPlace, ChainFile, Origin, RestorePoint};
+use super::{RestoreOptions, RestoreReport, in_place};
+use crate::chain::catalog::{BackupPlace, Base, ChainFile, Origin, RestorePoint};
 use crate::digest::FileDigest;
-use crate::format::{INCREMENT_FORMAT, Line, Reader, Record};
+use crate::format::{BucketHeader, INCREMENT_FORMAT, Line, Reader, Record};
 use crate::progress::{Job, JobStep};
 use crate::{Backups, encryption, plan, refusal_error};
 use ringfort_base::time;
@@ -202,7 +202,9 @@ impl Backups {
                 Ok(step_report) => report.add(step_report),
                 Err(error) if report.buckets.is_empty() => return Err(error),
                 Err(error) => {
-                    let restored = quoted_list(&report.buckets);
+                    // The notes say how to undo the restores that are complete.
+                    let notes: String = report.notes.iter().map(|it| format!("; {it}")).collect();
+                    let restored = quoted_list(&report.buckets) + &notes;
                     return Err(NodeError::RestoreStoppedAfter {
                         restored,
                         source: Box::new(error),
@@ -273,28 +275,61 @@ impl Backups {
             }
         };
 
-        let (file, names) = match tokio::join!(combine, send_files).0? {
+        let (file, headers) = match tokio::join!(combine, send_files).0? {
             Ok(combined) => combined,
             Err(CombineError::Other(error)) => return Err(error),
             Err(CombineError::Damaged(file)) => {
-                let description = point.base.describe_damage(&file);
-                self.report_damage(&point.base.file.name, description.clone())
-                    .await;
-                return Err(refusal_error(description));
+                return Err(self.refuse_damaged(&point.base, &file).await);
             }
         };
-        if let Some(missing) = request.buckets.iter().find(|name| !names.contains(*name)) {
-            let names = if names.is_empty() {
+        for options in request.steps()? {
+            self.check_saved_bucket(options, &headers, at_ms)?;
+        }
+        Ok((file, public_keys, point.notes))
+    }
+
+    /// Reports a damaged file of this cluster's backups, and returns the error for the restore.
+    async fn refuse_damaged(&self, base: &Base, file: &ChainFile) -> NodeError {
+        let fault = base.damaged_file_fault(file);
+        let refusal = refusal_error(&fault.description);
+        if base.file.cluster == self.cluster.identity.cluster.to_string() {
+            let report = self.report_damage(base.place().destination(), &base.file.name, fault);
+            let _reported_by_the_next_check = report.await;
+        }
+        refusal
+    }
+
+    /// Checks that the bucket of one step can be restored. The step checks this too, but by then the
+    /// earlier steps would have replaced their buckets.
+    fn check_saved_bucket(
+        &self,
+        options: RestoreOptions,
+        headers: &BTreeMap<String, BucketHeader>,
+        at_ms: u64,
+    ) -> Result<(), NodeError> {
+        let Some(name) = &options.bucket else {
+            return Ok(());
+        };
+        let Some(header) = headers.get(name) else {
+            let names = if headers.is_empty() {
                 "none".to_owned()
             } else {
-                quoted_list(&names)
+                quoted_list(headers.keys())
             };
             let at = time::rfc3339(at_ms);
             return Err(refusal_error(format!(
-                "there was no bucket `{missing}` at {at}; the buckets were {names}"
+                "there was no bucket `{name}` at {at}; the buckets were {names}"
             )));
+        };
+        super::check_has_values(name, header)?;
+
+        let state = self.control.state();
+        match options.redirect_to_staging(&state) {
+            (_, Some(replaced)) => {
+                in_place::adopt_existing_definition(&state, &replaced, &mut header.clone())
+            }
+            (_, None) => Ok(()),
         }
-        Ok((file, public_keys, point.notes))
     }
 }
 
@@ -340,7 +375,7 @@ impl ChainReader {
         &mut self,
         at_ms: u64,
         selection: Option<BTreeSet<String>>,
-    ) -> Result<(File, BTreeSet<String>), CombineError> {
+    ) -> Result<(File, BTreeMap<String, BucketHeader>), CombineError> {
         let local_error = |error| CombineError::Other(NodeError::io("combining increments")(error));
         let mut overlay = Overlay::create(self.disk.dir()).map_err(local_error)?;
 

@@ -15,7 +15,7 @@ use crate::Backups;
 use crate::digest::FileDigest;
 use crate::files::BaseFile;
 use ringfort_base::sort;
-use ringfort_proto::kv::backup::chain_files::{self, Link};
+use ringfort_proto::kv::backup::chain_files::{self, BaseTime, Link};
 use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::s3::S3Folder;
@@ -43,10 +43,10 @@ impl Client {
     pub(super) async fn create_chain(
         &self,
         base_name: &str,
-        at_ms: u64,
+        time: BaseTime,
         digest: &FileDigest,
     ) -> Result<(), S3Error> {
-        let name = chain_files::base_checksum_name(at_ms, digest.checksum());
+        let name = chain_files::base_checksum_name(time, digest.checksum());
         let line = digest.checksum_line(&format!("../../{base_name}"));
         self.for_chain(base_name).put(&name, line.into()).await
     }

@@ -312,10 +312,10 @@ impl S3Backups {
         tracing::info!(name = upload.name, bytes, "a backup was uploaded");
 
         if let Some(chain) = chain {
-            let at_ms = chain.at_ms();
+            let base_time = chain.base_time;
             let create_chain = async {
                 Ok(client
-                    .create_chain(&upload.name, at_ms, &parts.digest)
+                    .create_chain(&upload.name, base_time, &parts.digest)
                     .await?)
             };
             Box::pin(self.backups.complete_chain(

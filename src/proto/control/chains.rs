@@ -3,6 +3,8 @@
 //! must retain the tombstones that a chain has not saved yet. And any node can continue a chain in
 //! S3 when its writer fails.
 
+pub mod history;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use crate::applied::Applied;
 use crate::control::State;
 use crate::kv::increment::{Cursor, Position};
 use crate::refusal::{Reason, Refused};
+use history::Damage;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::time::millis;
 
@@ -94,6 +97,16 @@ pub enum ChainCommand {
     End { id: u64, revision: Option<u64> },
     /// Makes the next increment of each chain due at once.
     RequestIncrement,
+    /// Records a damaged or missing file, and ends its chain if that is still being extended.
+    ReportDamage {
+        destination: Destination,
+        damage: Damage,
+    },
+    /// Records that all files of a chain that was reported as damaged are intact again.
+    ClearDamage {
+        destination: Destination,
+        base_name: String,
+    },
 }
 
 /// What a node knows when it decides what to do with a chain.
@@ -227,6 +240,7 @@ impl Chains {
 impl State {
     pub(super) fn apply_to_chains(&mut self, command: ChainCommand) -> Result<Applied, Refused> {
         let chains = &mut *self.sections.backup_chains;
+        let histories = &mut *self.sections.backup_histories;
         let revision_of = |id| chains.by_id.get(&id).map(|chain| chain.revision);
 
         match command {
@@ -253,6 +267,10 @@ impl State {
                     tip: None,
                 };
                 chains.by_id.insert(id, chain);
+                histories
+                    .entry(destination)
+                    .or_default()
+                    .record_begin(at_ms);
                 Ok(Applied::Created)
             }
             ChainCommand::Advance { id, chain } => {
@@ -262,6 +280,10 @@ impl State {
                 chains.by_id.retain(|_, other| {
                     other.destination != chain.destination || other.tip.is_none()
                 });
+                if let Some(tip) = &chain.tip {
+                    let history = histories.entry(chain.destination).or_default();
+                    history.record_progress(&tip.base_name, chain.current_at_ms);
+                }
                 chains.by_id.insert(id, *chain);
                 Ok(Applied::Changed)
             }
@@ -274,6 +296,32 @@ impl State {
             ChainCommand::End { .. } => Ok(Applied::Unchanged),
             ChainCommand::RequestIncrement => {
                 chains.request_count += 1;
+                Ok(Applied::Changed)
+            }
+            ChainCommand::ReportDamage {
+                destination,
+                damage,
+            } => {
+                chains.by_id.retain(|_, chain| {
+                    chain
+                        .tip
+                        .as_ref()
+                        .is_none_or(|tip| tip.base_name != damage.base_name)
+                });
+                histories
+                    .entry(destination)
+                    .or_default()
+                    .record_damage(damage);
+                Ok(Applied::Changed)
+            }
+            ChainCommand::ClearDamage {
+                destination,
+                base_name,
+            } => {
+                histories
+                    .entry(destination)
+                    .or_default()
+                    .clear_damage(&base_name);
                 Ok(Applied::Changed)
             }
         }

@@ -25,7 +25,8 @@ use crate::access::audit::AuditLog;
 use crate::app::{App, AppStateV3, DeclaredBuckets, PackageId};
 use crate::change_log::sink::AllSinks;
 use crate::control::State;
-use crate::control::chains::Chains;
+use crate::control::chains::history::ChainHistory;
+use crate::control::chains::{Chains, Destination};
 use crate::control::copy::RestoredCopy;
 use crate::control::history::History;
 use crate::control::operations::AdminOperations;
@@ -90,6 +91,7 @@ const ROLLED_BACK_PACKAGE: u32 = 31;
 const FLEET_GENERATIONS: u32 = 32;
 const OPERATIONS: u32 = 33;
 const BACKUP_CHAINS: u32 = 34;
+const BACKUP_HISTORIES: u32 = 35;
 
 /// The parts of the state that are stored by tag.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -150,6 +152,7 @@ pub struct Sections {
     pub fleet_generations: Shared<FleetGenerations>,
     pub operations: Shared<AdminOperations>,
     pub backup_chains: Shared<Chains>,
+    pub backup_histories: Shared<BTreeMap<Destination, ChainHistory>>,
 }
 
 impl Sections {
@@ -187,6 +190,7 @@ impl Sections {
             fleet_generations,
             operations,
             backup_chains,
+            backup_histories,
         } = &state.sections;
         let program_sessions = &*state.tasks.sessions;
         let maps_without_ttl = &site.buckets_without_ttl;
@@ -254,6 +258,8 @@ impl Sections {
                 .then(|| (OPERATIONS, postcard::to_vec(operations))),
             (**backup_chains != Chains::default())
                 .then(|| (BACKUP_CHAINS, postcard::to_vec(backup_chains))),
+            (!backup_histories.is_empty())
+                .then(|| (BACKUP_HISTORIES, postcard::to_vec(backup_histories))),
         ];
         let sections_in_use = encoded_sections.into_iter().flatten();
         Result::from_iter(sections_in_use.map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))))
@@ -305,6 +311,7 @@ impl Sections {
                 FLEET_GENERATIONS => sections.fleet_generations = decode_exact(bytes)?,
                 OPERATIONS => sections.operations = decode_exact(bytes)?,
                 BACKUP_CHAINS => sections.backup_chains = decode_exact(bytes)?,
+                BACKUP_HISTORIES => sections.backup_histories = decode_exact(bytes)?,
                 SESSION_AUDIT => {
                     let records;
                     (sections.session_audit, records) = decode_exact(bytes)?;

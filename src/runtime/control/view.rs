@@ -75,6 +75,7 @@ impl View {
         old_state.sections.history = state.sections.history.clone();
         old_state.sections.session_audit = state.sections.session_audit.clone();
         old_state.sections.operations = state.sections.operations.clone();
+        old_state.sections.backup_histories = state.sections.backup_histories.clone();
         // A node must know that a backup chain has begun before it takes part in the chain's
         // snapshot. It may lag behind the chain's progress.
         let chains = &state.sections.backup_chains;

@@ -8,7 +8,7 @@ resize   from three nodes to four and back, then `bucket rm`, under load
 history  the last 100 readings of a device on one node, at both sizes, beside SQLite and --old
 uploads  2 GB of files: the rate, and the bytes that an owner writes, beside --old
 restore  how soon an app's objects respond during the restore of its readings
-s3       what `tests/run --long s3` runs
+s3, increments  what `tests/run --long s3` runs
 """
 
 import argparse
@@ -22,6 +22,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import increments
 import large
 import seaweed
 from load import JOBS_RATE, RATE, Load, fill, put_reading, readings, run_job
@@ -83,7 +84,7 @@ def prepare(keys):
 
 
 @contextlib.contextmanager
-def increments(node):
+def making_increments(node):
     """Lets one node make backups, and waits until its base is written and verified."""
 
     def restart(backup_dir):
@@ -112,7 +113,7 @@ def running(keys, has_increments=False):
     try:
         cluster.start()
         wait_for("the Merkle trees", lambda: None not in cluster.digests(), 3 * HOUR)
-        with increments(cluster.nodes[0]) if has_increments else contextlib.nullcontext():
+        with making_increments(cluster.nodes[0]) if has_increments else contextlib.nullcontext():
             yield cluster
     finally:
         cluster.stop()
@@ -300,7 +301,8 @@ def resize():
 
 
 PARTS = {part.__name__: part for part in (steady, backups, outage, quiet, resize)}
-PARTS |= {it.__name__: lambda it=it: it(options) for it in (large.history, large.uploads, large.restore, seaweed.s3)}
+for part in (large.history, large.uploads, large.restore, seaweed.s3, increments.increments):
+    PARTS[part.__name__] = lambda part=part: part(options)
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("binary", type=lambda path: Path(path).resolve())
@@ -317,6 +319,7 @@ parser.add_argument("--memory-mib", type=int, default=1024, help="the cap of eac
 parser.add_argument("--warm-up", type=int, default=600, help="seconds")
 parser.add_argument("--seconds", type=int, default=600)
 parser.add_argument("--saturated-seconds", type=int, default=180)
+parser.add_argument("--outage-seconds", type=int, default=HOUR, help="of S3, and the idle time")
 parser.add_argument("--keep", type=Path, help="keep the data here for later runs; `fill` only creates it")
 options = parser.parse_args()
 

@@ -22,6 +22,10 @@ class Proxy(socketserver.BaseRequestHandler):
 
     def handle(self):
         state, head = self.server, self.request.recv(65536)
+        state.requests += 1
+        if state.is_away:
+            return
+
         is_part = head.startswith(b"PUT") and b".backup" in head[:300]
         is_download = head.startswith(b"GET") and b".backup" in head.split(b"?")[0]
         state.parts += is_part
@@ -73,6 +77,7 @@ class Storage:
 
         self.proxy = socketserver.ThreadingTCPServer(("127.0.0.1", 0), Proxy)
         vars(self.proxy).update(target=self.ports["s3.port"], parts=0, cuts=0, refused=0, daemon_threads=True)
+        vars(self.proxy).update(requests=0, is_away=False)
         threading.Thread(target=self.proxy.serve_forever, daemon=True).start()
         wait_for("SeaweedFS", lambda: self.rclone("mkdir", ":s3:backups", check=False) is not None, 120)
 

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use ringfort::base::time::WallTime;
 use ringfort::cli::client::Client;
+use ringfort::runtime::drill::DRILL_FILE_VAR;
 use serde_json::{Value, json};
 
 use crate::support::apps::set;
@@ -14,7 +16,7 @@ use crate::support::metrics::{metric, metric_sum};
 use crate::support::queues::until_alarm;
 use crate::support::s3::Mock;
 use crate::support::timing::until;
-use crate::support::{Node, Reply, call, queues, sinks};
+use crate::support::{Node, Reply, bundle, call, queues, sinks};
 
 const MANUAL: &str = include_str!("../../../docs/operation/restore-to-a-time.md");
 const GOLDEN_CHAIN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-chain-1");
@@ -362,6 +364,109 @@ async fn a_damaged_increment_is_named_and_earlier_times_still_restore() {
     let at = saved_moment(owner).await;
     restored(owner, json!({ "at": at, "buckets": ["b"], "as": "new" })).await;
     assert_eq!(ask(owner, "GET", "/v1/kv/new/k", "").await.text(), "3");
+}
+
+/// The first and last times of this cluster's restorable periods.
+async fn periods(client: &Client) -> Vec<[String; 2]> {
+    let listed = ask(client, "GET", "/v1/restore-points", "").await.json();
+    let spans = listed["spans"].as_array().unwrap().iter();
+    spans
+        .map(|span| ["from", "until"].map(|end| span[end].as_str().unwrap().to_owned()))
+        .collect()
+}
+
+#[tokio::test]
+async fn damage_is_left_out_of_the_periods_and_is_remembered_after_a_restart() {
+    let mut site = Site::start().await;
+    change(&site.owner, "PUT", "/v1/buckets/b", r#"{"kind":"lww"}"#).await;
+    site.begin_chain().await;
+    change(&site.owner, "PUT", "/v1/kv/b/k", "1").await;
+    let lost_moment = saved_moment(&site.owner).await;
+
+    std::fs::write(&site.increments()[0], "overwritten").unwrap();
+    let request = json!({ "at": lost_moment, "buckets": ["b"], "as": "copy" });
+    assert_eq!(restore(&site.owner, request).await.status, 422);
+    saved_moment(&site.owner).await;
+    site.node.kill();
+    let node = Node::start(&site.node.data).await;
+
+    until_alarm(&node.owner(), "backup_damaged", true).await;
+    let [[_, hole_start], [hole_end, _]] = &*periods(&node.owner()).await else {
+        panic!("no hole in {:?}", periods(&node.owner()).await);
+    };
+    assert!(*hole_start < lost_moment, "{hole_start}");
+    assert!(lost_moment < *hole_end, "{hole_end}");
+
+    let (_, files) = bundle::unpacked(&node, json!({})).await;
+    let (_, part) = files
+        .iter()
+        .find(|(name, _)| name.ends_with("/backups.json"))
+        .unwrap();
+    let part: Value = serde_json::from_slice(part).unwrap();
+    assert_eq!(
+        part["chains"][0]["holes"][0]["since"], *hole_start,
+        "{part}"
+    );
+}
+
+#[tokio::test]
+async fn no_bucket_is_replaced_if_a_later_one_cannot_be() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    for name in ["a", "b"] {
+        change(
+            owner,
+            "PUT",
+            &format!("/v1/buckets/{name}"),
+            r#"{"kind":"lww"}"#,
+        )
+        .await;
+    }
+    let at = site.begin_chain().await;
+    change(owner, "PUT", "/v1/kv/a/k", "newer").await;
+    change(owner, "DELETE", "/v1/buckets/b", "").await;
+    change(owner, "PUT", "/v1/buckets/b", r#"{"kind":"strong"}"#).await;
+
+    let refusal = restore(
+        owner,
+        json!({ "at": at, "buckets": ["a", "b"], "replace": true }),
+    )
+    .await;
+
+    assert_eq!(refusal.status, 422, "{refusal:?}");
+    assert_eq!(ask(owner, "GET", "/v1/kv/a/k", "").await.text(), "newer");
+}
+
+#[tokio::test]
+async fn a_lost_site_gets_its_newest_content_although_its_clock_was_once_ahead() {
+    let dir = tempfile::tempdir().unwrap();
+    let (backups, drill) = (dir.path().join("backups"), dir.path().join("drill"));
+    std::fs::create_dir(&backups).unwrap();
+    let environment = [
+        ("RINGFORT_BACKUP_DIR", backups.to_str().unwrap()),
+        ("RINGFORT_BACKUP_INCREMENTS", "1s"),
+        (DRILL_FILE_VAR, drill.to_str().unwrap()),
+    ];
+    let start = async |name: &str, ahead_s: u64| {
+        std::fs::write(&drill, format!("clock={ahead_s}")).unwrap();
+        Node::start_with(&dir.path().join(name), &[], &environment).await
+    };
+
+    for (ahead_s, bucket) in [(3600, "misdated"), (0, "newest")] {
+        let node = start("lost", ahead_s).await;
+        let owner = node.owner();
+        change(&owner, "PUT", &format!("/v1/buckets/{bucket}"), "{}").await;
+        let created_s = WallTime::now().as_millis() / 1000 + ahead_s;
+        until("an increment", async || {
+            let current_s = metric(&owner, "ringfort_backup_current_timestamp_seconds").await;
+            (created_s + 2..created_s + 600).contains(&current_s)
+        })
+        .await;
+    }
+
+    let successor = start("successor", 7200).await;
+    let report = restored(&successor.owner(), json!({ "at": "now" })).await;
+    assert_eq!(report["buckets"], json!(["misdated", "newest"]));
 }
 
 #[tokio::test]

@@ -1,8 +1,11 @@
 """Backups, and restores of an older moment: whole into a new machine, or one bucket into a running site."""
 import copy
+import os
 import shutil
 import subprocess
 import threading
+import time
+from datetime import datetime
 
 import s3_mock
 from buckets import NAMES
@@ -11,6 +14,7 @@ from world import AFTER_RESTORE, AFTER_STEP, BEFORE_RESTORE, TRAITS, Site, step
 
 TRAITS["backup-keys"] = "encrypted backups; they need age-keygen"
 TRAITS["s3"] = "backups that are uploaded to S3"
+TRAITS["increments"] = "the office's increments, and restores to a time"
 
 
 class Backup:
@@ -20,10 +24,51 @@ class Backup:
         self.key_file = self.notes["backup_key"].get("file")
 
     def restore(self, node, *more, expect=0):
-        node.command("restore", self.file, *(["--key", self.key_file] if self.key_file else []), *more, expect=expect)
+        self.restore_without_key(node, *(["--key", self.key_file] if self.key_file else []), *more, expect=expect)
+
+    def restore_without_key(self, node, *more, expect=0):
+        node.command("restore", self.file, *more, expect=expect)
 
     def __str__(self):
         return f"the last backup of the {self.site}"
+
+
+class Moment(Backup):
+    """A time that the office's increments have saved."""
+
+    def __init__(self, world):
+        node, now = world.via(world.office), time.time()
+
+        def saved_span():
+            spans = [it for it in node.get("/v1/restore-points")["spans"] if it["of_this_cluster"]]
+            spans = [it for it in spans if datetime.fromisoformat(it["until"]).timestamp() > now]
+            require(spans, "the office saves no increment")
+            return spans[0]
+
+        self.span, self.directory = eventually(saved_span), chains_directory(world)
+        super().__init__(world.office, None)
+        world.counts["(moments)"] += 1
+
+    def restore_without_key(self, node, *more, expect=0):
+        is_elsewhere = node not in self.site.nodes
+        if is_elsewhere:
+            node.command("config", "set", "backup_dir", self.directory)
+        node.command("restore", "--at", self.span["until"], "--cluster", self.span["cluster"], *more, expect=expect)
+        if is_elsewhere:
+            node.command("config", "unset", "backup_dir")
+
+
+def chains_directory(world):
+    return f"{world.directory}/chains"
+
+
+@AFTER_STEP.append
+def begin_increments(world):
+    """The plant keeps its default backups."""
+    if world.number == 1 and world.has("increments"):
+        os.mkdir(chains_directory(world))
+        for setting in ("backup_increments", "2s"), ("backup_dir", chains_directory(world)):
+            world.via(world.office).command("config", "set", *setting)
 
 
 def backups(world):
@@ -52,6 +97,10 @@ def upload(world, node, file):
 @step(2, lambda world: [site for site in [world.office, *world.sites] if site.buckets])
 def backup(world, site):
     world.cross()
+    if world.has("increments") and site is world.office and world.number % 3 == 1:
+        world.notes["backups"][site.name] = Moment(world)
+        return
+
     file = f"{world.directory}/{site}.backup.gz"
     if world.has("s3") and world.number % 3 == 0:
         upload(world, world.via(site), file)
@@ -87,7 +136,7 @@ def restore_all(world, saved):
     for prepare in BEFORE_RESTORE:
         prepare(world, node, saved)
     if saved.key_file:
-        node.command("restore", saved.file, expect=65)
+        saved.restore_without_key(node, expect=65)
     if world.number % 2:
         saved.restore(node, "--promote")
     else:

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::history::Damage;
 use super::{Chain, ChainCommand, ChainStep, Conditions, Destination, INCREMENTS_MAX, Tip};
 use crate::control::State;
 use crate::kv::increment::Position;
@@ -177,6 +178,37 @@ fn commands_and_state_match_the_golden_bytes() {
     assert_eq!(
         ringfort_base::codec::hex(&section),
         format!("0101{CHAIN}00")
+    );
+}
+
+#[test]
+fn a_report_of_damage_ends_the_chain_and_matches_the_golden_bytes() {
+    const DAMAGE: &str = "046261736507080178";
+    let mut state = State::default();
+    begin(&mut state, 1);
+    state.apply_to_chains(advance(1)).unwrap();
+    let command = ChainCommand::ReportDamage {
+        destination: Destination::S3,
+        damage: Damage {
+            base_name: "base".to_owned(),
+            intact_until_ms: 7,
+            found_at_ms: 8,
+            description: "x".to_owned(),
+        },
+    };
+    let encoded_command = postcard::to_vec(&command).unwrap();
+
+    state.apply_to_chains(command).unwrap();
+
+    let section = postcard::to_vec(&*state.sections.backup_histories).unwrap();
+    assert!(state.sections.backup_chains.by_id.is_empty());
+    assert_eq!(
+        ringfort_base::codec::hex(&encoded_command),
+        format!("0401{DAMAGE}")
+    );
+    assert_eq!(
+        ringfort_base::codec::hex(&section),
+        format!("0101010462617365809bee02809bee0201{DAMAGE}00")
     );
 }
 

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! STEM.backup.gz[.age]                                          the base
-//! increments/STEM/ringfort-TIME-SUM.base.sha256                 the base's time and checksum
+//! increments/STEM/ringfort-TIME-SUM[-EPOCH].base.sha256         the base's time and checksum
 //! increments/STEM/ringfort-TIME-PREVIOUS-SUM.increment.gz[.age] an increment
 //! increments/STEM/ringfort-TIME-PREVIOUS.increment.gz[.age]     one that was uploaded in parts,
 //! increments/STEM/ringfort-TIME-SUM.sha256                      and its checksum
@@ -12,6 +12,7 @@
 //! `TIME` is the time of the file's snapshot in Unix milliseconds, and `PREVIOUS` is the `TIME` of
 //! the file that it builds on. `SUM` is the first half of the file's SHA-256, in hex. Two increments
 //! may build on the same file, if a writer failed before it recorded its increment. Both are valid.
+//! `EPOCH` counts how often the clock was set back before the chain began. It is omitted if 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,8 +51,23 @@ pub fn is_chain_file(path: &str) -> bool {
     )
 }
 
-pub fn base_checksum_name(at_ms: u64, Checksum(sum): Checksum) -> String {
-    format!("{PREFIX}{at_ms}-{}{BASE_CHECKSUM_SUFFIX}", codec::hex(&sum))
+/// When the snapshot of a base was taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BaseTime {
+    pub at_ms: u64,
+    pub clock_epoch: u32,
+}
+
+pub fn base_checksum_name(time: BaseTime, Checksum(sum): Checksum) -> String {
+    let epoch = match time.clock_epoch {
+        0 => String::new(),
+        epoch => format!("-{epoch}"),
+    };
+    format!(
+        "{PREFIX}{}-{}{epoch}{BASE_CHECKSUM_SUFFIX}",
+        time.at_ms,
+        codec::hex(&sum)
+    )
 }
 
 pub fn is_base_checksum(name: &str) -> bool {
@@ -98,6 +114,8 @@ pub struct ChainFiles {
     /// The time of the base's snapshot.
     pub base_ms: u64,
     pub base_checksum: Checksum,
+    /// How often the clock was set back before the chain began.
+    pub clock_epoch: u32,
     /// The increments by their times.
     pub increments: BTreeMap<u64, IncrementFile>,
 }
@@ -116,15 +134,17 @@ impl ChainFiles {
     pub fn parse(listing: &[(String, u64)]) -> Option<Self> {
         let checksums_with = |suffix: &'static str| {
             listing.iter().filter_map(move |(name, _)| {
-                let (at_ms, sum) = name
-                    .strip_prefix(PREFIX)?
-                    .strip_suffix(suffix)?
-                    .split_once('-')?;
-                Some((at_ms.parse::<u64>().ok()?, Checksum(codec::from_hex(sum)?)))
+                let mut fields = name.strip_prefix(PREFIX)?.strip_suffix(suffix)?.split('-');
+                let at_ms: u64 = fields.next()?.parse().ok()?;
+                let checksum = Checksum(codec::from_hex(fields.next()?)?);
+                let clock_epoch: u32 = fields.next().unwrap_or("0").parse().ok()?;
+                Some((at_ms, checksum, clock_epoch))
             })
         };
-        let (base_ms, base_checksum) = checksums_with(BASE_CHECKSUM_SUFFIX).next()?;
-        let separate_checksums: BTreeMap<_, _> = checksums_with(CHECKSUM_SUFFIX).collect();
+        let (base_ms, base_checksum, clock_epoch) = checksums_with(BASE_CHECKSUM_SUFFIX).next()?;
+        let separate_checksums: BTreeMap<_, _> = checksums_with(CHECKSUM_SUFFIX)
+            .map(|(at_ms, checksum, _)| (at_ms, checksum))
+            .collect();
 
         let parse_increment = |(name, bytes): &(String, u64)| {
             let fields = without_encrypted_suffix(name).strip_prefix(PREFIX)?;
@@ -148,6 +168,7 @@ impl ChainFiles {
         Some(Self {
             base_ms,
             base_checksum,
+            clock_epoch,
             increments: listing.iter().filter_map(parse_increment).collect(),
         })
     }
@@ -188,9 +209,13 @@ impl ChainFiles {
 
 #[cfg(test)]
 mod tests {
-    use super::{ChainFiles, Checksum, Gap, Link, base_checksum_name, is_chain_file};
+    use super::{BaseTime, ChainFiles, Checksum, Gap, Link, base_checksum_name, is_chain_file};
 
     const SUM: Checksum = Checksum([7; 16]);
+    const BASE_TIME: BaseTime = BaseTime {
+        at_ms: 100,
+        clock_epoch: 2,
+    };
 
     /// A chain with its base at time 100, and increments with these times and predecessors.
     fn chain(links: &[(u64, u64)]) -> ChainFiles {
@@ -198,7 +223,7 @@ mod tests {
             .iter()
             .map(|&(at_ms, previous_ms)| Link { at_ms, previous_ms }.name(Some(SUM), true));
         let listing: Vec<_> = increments
-            .chain([base_checksum_name(100, SUM)])
+            .chain([base_checksum_name(BASE_TIME, SUM)])
             .map(|name| (name, 1))
             .collect();
         ChainFiles::parse(&listing).unwrap()
@@ -211,6 +236,14 @@ mod tests {
         let moments = [99, 100, 299, 300].map(|at_ms| chain.moment_until(at_ms));
 
         assert_eq!(moments, [None, Some(100), Some(200), Some(300)]);
+    }
+
+    #[test]
+    fn the_name_of_the_base_checksum_holds_the_clock_epoch() {
+        let name = format!("ringfort-100-{}-2.base.sha256", "07".repeat(16));
+
+        assert_eq!(base_checksum_name(BASE_TIME, SUM), name);
+        assert_eq!(chain(&[]).clock_epoch, 2);
     }
 
     #[test]
@@ -245,7 +278,7 @@ mod tests {
             previous_ms: 100,
         };
         let names = [
-            base_checksum_name(100, SUM),
+            base_checksum_name(BASE_TIME, SUM),
             link.name(None, false),
             link.checksum_name(SUM),
         ];

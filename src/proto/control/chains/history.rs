@@ -1,0 +1,239 @@
+//! Which periods the backup chains of one destination have saved, and which chains are damaged.
+//!
+//! The files cannot show this. A chain gets no file while nothing changes, so a period without
+//! files may be idle or unsaved.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use ringfort_base::time::millis;
+
+/// A longer pause between two increments starts a new segment.
+const SEGMENT_PAUSE_MAX: Duration = Duration::from_secs(150);
+/// Older segments are forgotten, and their holes with them.
+const SEGMENTS_MAX: usize = 512;
+const DAMAGED_CHAINS_MAX: usize = 16;
+/// If a chain begins this long before the newest saved time, the clock has been set back.
+const CLOCK_SETBACK_MIN: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChainHistory {
+    /// The oldest first.
+    segments: VecDeque<Segment>,
+    /// One entry for each damaged chain, the most recently found last.
+    pub damage: VecDeque<Damage>,
+    /// How often the clock has been set back. A chain of a later epoch has newer content than a
+    /// chain of an earlier epoch, whatever the times of their files.
+    pub clock_epoch: u32,
+}
+
+/// A period in which one chain was extended without a long pause.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Segment {
+    base_name: String,
+    from_ms: u64,
+    until_ms: u64,
+}
+
+/// A damaged or missing file of a chain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Damage {
+    pub base_name: String,
+    /// The chain restores no time after this one.
+    pub intact_until_ms: u64,
+    pub found_at_ms: u64,
+    /// Names the file, for the alarm.
+    pub description: String,
+}
+
+impl ChainHistory {
+    /// Starts a new clock epoch if the chain that begins at `at_ms` shows that the clock was set
+    /// back.
+    pub(super) fn record_begin(&mut self, at_ms: u64) {
+        let is_dated_ahead =
+            |segment: &Segment| segment.until_ms > at_ms + millis(CLOCK_SETBACK_MIN);
+        if !self.segments.iter().any(is_dated_ahead) {
+            return;
+        }
+
+        self.clock_epoch += 1;
+        self.segments.retain(|segment| segment.from_ms < at_ms);
+        for segment in &mut self.segments {
+            segment.until_ms = segment.until_ms.min(at_ms);
+        }
+    }
+
+    /// Records that the chain of this base has every change up to `at_ms`.
+    pub(super) fn record_progress(&mut self, base_name: &str, at_ms: u64) {
+        if let Some(segment) = self.segments.back_mut()
+            && segment.base_name == base_name
+            && at_ms <= segment.until_ms + millis(SEGMENT_PAUSE_MAX)
+        {
+            segment.until_ms = at_ms;
+            return;
+        }
+
+        if self.segments.len() == SEGMENTS_MAX {
+            self.segments.pop_front();
+        }
+        self.segments.push_back(Segment {
+            base_name: base_name.to_owned(),
+            from_ms: at_ms,
+            until_ms: at_ms,
+        });
+    }
+
+    pub(super) fn record_damage(&mut self, damage: Damage) {
+        self.clear_damage(&damage.base_name);
+        if self.damage.len() == DAMAGED_CHAINS_MAX {
+            self.damage.pop_front();
+        }
+        self.damage.push_back(damage);
+    }
+
+    pub(super) fn clear_damage(&mut self, base_name: &str) {
+        self.damage.retain(|damage| damage.base_name != base_name);
+    }
+
+    pub fn damage_of(&self, base_name: &str) -> Option<&Damage> {
+        self.damage.iter().find(|it| it.base_name == base_name)
+    }
+
+    /// The periods that no intact chain has saved, in order. The start and the end of a hole can
+    /// both be restored. `has_base` tells whether a base still exists, and `interval` is the time
+    /// between two increments.
+    pub fn holes(&self, has_base: impl Fn(&str) -> bool, interval: Duration) -> Vec<Range<u64>> {
+        let pause_max_ms = millis(SEGMENT_PAUSE_MAX.max(2 * interval));
+        let mut holes = Vec::new();
+        let mut saved_until_ms = self.segments.front().map_or(0, |first| first.from_ms);
+        let mut has_lost_files = false;
+
+        for segment in &self.segments {
+            let intact_until_ms = self
+                .damage_of(&segment.base_name)
+                .map_or(u64::MAX, |damage| damage.intact_until_ms);
+            if !has_base(&segment.base_name) || intact_until_ms < segment.from_ms {
+                has_lost_files = true;
+                continue;
+            }
+
+            let pause_ms = segment.from_ms.saturating_sub(saved_until_ms);
+            if pause_ms > pause_max_ms || (has_lost_files && pause_ms > 0) {
+                holes.push(saved_until_ms..segment.from_ms);
+            }
+            saved_until_ms = saved_until_ms.max(segment.until_ms.min(intact_until_ms));
+            has_lost_files = intact_until_ms < segment.until_ms;
+        }
+
+        if has_lost_files {
+            holes.push(saved_until_ms..u64::MAX);
+        }
+        holes
+    }
+}
+
+/// The parts of a period that lie outside `holes`, each with its first and last time.
+pub fn periods_between(
+    holes: &[Range<u64>],
+    (mut from_ms, until_ms): (u64, u64),
+) -> Vec<(u64, u64)> {
+    let mut periods = Vec::new();
+    for hole in holes.iter().filter(|hole| hole.start < until_ms) {
+        if hole.start >= from_ms {
+            periods.push((from_ms, hole.start));
+        }
+        from_ms = from_ms.max(hole.end);
+    }
+
+    if from_ms <= until_ms {
+        periods.push((from_ms, until_ms));
+    }
+    periods
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{ChainHistory, Damage, periods_between};
+
+    const MINUTE_MS: u64 = 60_000;
+
+    /// Each chain saves an increment in each minute of its range.
+    fn history_of(chains: &[(&str, std::ops::RangeInclusive<u64>)]) -> ChainHistory {
+        let mut history = ChainHistory::default();
+        for (base_name, minutes) in chains {
+            for minute in minutes.clone() {
+                history.record_progress(base_name, minute * MINUTE_MS);
+            }
+        }
+        history
+    }
+
+    /// The restorable periods of the first hundred minutes, without the chain `gone`.
+    fn periods(history: &ChainHistory, interval_minutes: u64) -> Vec<(u64, u64)> {
+        let holes = history.holes(|name| name != "gone", Duration::from_mins(interval_minutes));
+        let periods = periods_between(&holes, (0, 100 * MINUTE_MS)).into_iter();
+        periods
+            .map(|(from_ms, until_ms)| (from_ms / MINUTE_MS, until_ms / MINUTE_MS))
+            .collect()
+    }
+
+    fn damage(base_name: &str, intact_until_minute: u64) -> Damage {
+        Damage {
+            base_name: base_name.to_owned(),
+            intact_until_ms: intact_until_minute * MINUTE_MS,
+            found_at_ms: 0,
+            description: String::new(),
+        }
+    }
+
+    #[test]
+    fn overlapping_and_adjacent_chains_form_one_period() {
+        let history = history_of(&[("a", 0..=40), ("b", 30..=60), ("c", 61..=100)]);
+
+        assert_eq!(periods(&history, 1), [(0, 100)]);
+    }
+
+    #[test]
+    fn a_pause_is_a_hole_only_if_it_exceeds_the_interval() {
+        let history = history_of(&[("a", 0..=20), ("a", 50..=100)]);
+
+        assert_eq!(periods(&history, 1), [(0, 20), (50, 100)]);
+        assert_eq!(periods(&history, 30), [(0, 100)]);
+    }
+
+    #[test]
+    fn a_chain_whose_base_is_gone_leaves_a_hole() {
+        let history = history_of(&[("a", 0..=20), ("gone", 21..=60), ("c", 61..=100)]);
+
+        assert_eq!(periods(&history, 1), [(0, 20), (61, 100)]);
+    }
+
+    #[test]
+    fn damage_leaves_a_hole_until_the_next_chain_or_its_repair() {
+        let mut history = history_of(&[("a", 0..=40), ("b", 41..=100)]);
+
+        history.record_damage(damage("a", 39));
+        history.record_damage(damage("b", 70));
+        assert_eq!(periods(&history, 1), [(0, 39), (41, 70)]);
+
+        history.clear_damage("b");
+        assert_eq!(periods(&history, 1), [(0, 39), (41, 100)]);
+    }
+
+    #[test]
+    fn a_clock_that_is_set_back_starts_an_epoch() {
+        let mut history = history_of(&[("a", 0..=20), ("b", 500..=510)]);
+
+        history.record_begin(510 * MINUTE_MS - 1000);
+        assert_eq!(history.clock_epoch, 0);
+
+        history.record_begin(40 * MINUTE_MS);
+        history.record_begin(40 * MINUTE_MS);
+        assert_eq!(history.clock_epoch, 1);
+    }
+}
