@@ -59,14 +59,13 @@ mod rescue;
 use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
-/// The timeout for each of the final writes at shutdown, so that a hung disk cannot block the
-/// shutdown. One write saves the stop event in the timeline (the node's event history). The other
-/// saves how often each reported crash has recurred.
+/// The timeout for each of the two final writes at shutdown, so that a hung disk cannot block it.
+/// Those writes save the node's stop event and the repeat counts of its crash reports.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a stopping worker process waits for its blocking threads. Abandoning them is safe,
-/// because the store is already closed. Any thread that still runs is waiting for a mail relay or
-/// for the vendor's server, and that wait can last an hour.
+/// How long a stopping worker process waits for its blocking threads. A thread that waits for a
+/// mail relay or the vendor's server may block for an hour. Abandoning it is safe, because the
+/// store is already closed.
 const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command line and returns the exit status.
@@ -361,8 +360,8 @@ pub fn route_sets() -> Vec<RouteSet> {
 /// Returns the token for joining a cluster. It comes from the arguments, or else from a file that
 /// the installer leaves in the data directory.
 ///
-/// Once the node has joined, a missing token file is not an error. The supervisor restarts the
-/// worker process with the original arguments, so they may name a file that was deleted since.
+/// Once the node has joined, a missing token file is not an error. A restarted worker process gets
+/// the original arguments, which may name a file that has since been deleted.
 fn join_token(run_args: &NodeArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
     let token_file = config.data_dir().join(JOIN_TOKEN_FILE);
     let run_args = match &run_args.join {
@@ -467,9 +466,8 @@ async fn serve(
 
     let peers = transport.peers.clone();
     let ((reloader, listeners), membership_task) = if migrate::is_pending(&node.control.state()) {
-        // The cluster's format level (the version of its data formats) must be raised before this
-        // node can serve. The client ports stay closed until then, so that clients try another
-        // node.
+        // This node cannot serve until the cluster's format level (the version of its data formats)
+        // is raised. Keep the client ports closed until then, so that clients try another node.
         let membership_task = start_membership_tasks(&node, transport, declaration);
         let early_exit = tokio::select! {
             raise_result = ringfort_node::migrate::raise_format_level(&node) => {
@@ -495,8 +493,8 @@ async fn serve(
     };
 
     supervisor::service::notify_ready();
-    // Log the claim code, with which the operator creates the first user. `ringfort dev` creates
-    // that user itself and needs no code. It sets `DIE_WITH_ENV_VAR`, so check for that variable.
+    // Log the claim code, with which the operator creates the first user. Skip this under
+    // `ringfort dev`, which sets `DIE_WITH_ENV_VAR` and creates that user itself.
     if std::env::var_os(supervisor::DIE_WITH_ENV_VAR).is_none() {
         node.access.log_claim_code();
     }

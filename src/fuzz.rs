@@ -171,10 +171,11 @@ fn length_prefixed_pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Feeds length-prefixed gossip messages to the membership state machine. The first byte of each
-/// message selects the sender and how far the clock advances. The remaining bytes are delivered
-/// twice: with a prepended header (version and cluster id), and unchanged. The number of outgoing
+/// Feeds length-prefixed gossip messages to the membership state machine. The number of outgoing
 /// messages must stay bounded, and the next timeout must be in the future.
+///
+/// The first byte of each message selects the sender and how far the clock advances. The rest is
+/// delivered twice: with and without a valid header in front.
 pub fn member_message(bytes: &[u8]) {
     let membership_config = MembershipConfig {
         cluster: ClusterId(0),
@@ -271,9 +272,9 @@ pub fn documents(bytes: &[u8]) {
     }
 }
 
-/// Treats the lines as successive writes to the same record (a JSON object in a `map` bucket). Each
-/// line is applied as a patch if possible, or else replaces the record. Each line is also tried as
-/// a field path into the record. The record must always remain normalized JSON.
+/// Applies each line as a write to one record (a JSON object in a `map` bucket): as a patch if
+/// possible, or else as a replacement. The record must remain normalized JSON. Each line is also
+/// looked up as a field path.
 pub fn records(bytes: &[u8]) {
     let mut record: Option<String> = None;
     for line in bytes.split(|byte| *byte == b'\n') {
@@ -397,10 +398,11 @@ pub fn simple_request(bytes: &[u8]) {
     assert!(bytes.ends_with(&buffer) && is_accepted == (buffer.len() < bytes.len()));
 }
 
-/// Decodes the bytes as node-to-node frames, once for an untrusted peer and once for a trusted
-/// peer. The decoded frames must be the same whether the bytes arrive at once or one by one. Each
-/// frame must re-encode to its original bytes. Memory use must be bounded by the number of bytes
-/// received.
+/// Decodes the bytes as node-to-node frames, for both an untrusted and a trusted peer. Checks that:
+///
+/// - the frames are the same whether the bytes arrive at once or one by one;
+/// - each frame re-encodes to its original bytes;
+/// - memory use is proportional to the number of bytes received.
 pub fn frame(bytes: &[u8]) {
     for is_trusted in [false, true] {
         let decode_in_chunks = |chunk_len: usize| {
@@ -443,8 +445,8 @@ pub fn frame(bytes: &[u8]) {
 }
 
 /// Feeds the bytes to the HTTP/1 framing checker, which guards against request smuggling. The
-/// checker rejects a request by overwriting one byte of the stream. It must overwrite at most one
-/// byte. Whether it does must not depend on whether the bytes arrive at once or one by one.
+/// checker rejects a request by overwriting one byte, and must change no others. It must reach the
+/// same verdict whether the bytes arrive at once or one by one.
 pub fn framing(bytes: &[u8]) {
     let mut inspected_at_once = bytes.to_vec();
     let mut inspected_bytewise = bytes.to_vec();

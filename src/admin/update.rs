@@ -99,7 +99,7 @@ pub enum DownloadError {
     Hub(#[from] HubError),
 }
 
-/// The release and digest that the vendor has announced for a download.
+/// The version and digest that the vendor has announced for a download.
 #[derive(Debug, Clone)]
 pub struct ExpectedRelease {
     pub release: String,
@@ -168,7 +168,8 @@ impl UpgradeService {
     }
 
     /// Downloads the vendor's newest release. Starts its rollout at once, unless
-    /// `needs_confirmation` is set. Returns `None` if this machine already runs that release.
+    /// `needs_confirmation` is set. Returns `None` if the vendor has no release newer than the one
+    /// that this machine runs.
     pub async fn fetch_release(
         self: &Arc<Self>,
         caller: &Caller,
@@ -274,9 +275,8 @@ impl UpgradeService {
         Ok(self.view())
     }
 
-    /// Marks a verified release as pending: its rollout waits until an operator runs
-    /// `ringfort update resume`. Committing the audit entry is what marks the release in the
-    /// replicated state. Nothing is committed if this release is already being rolled out.
+    /// Marks a verified release as pending, so that `ringfort update resume` can start its rollout
+    /// later. Does nothing if this release is already being rolled out.
     pub async fn hold_for_confirmation(
         &self,
         caller: &Caller,
@@ -290,6 +290,7 @@ impl UpgradeService {
         let record = pending_release.audit_record_for_check(origin);
         drop(state);
 
+        // Applying this audit entry also marks the release as pending in the replicated state.
         if replaced_release.is_some() {
             self.control
                 .record_audit(caller, record, pending_release.check_audit_text())

@@ -47,8 +47,9 @@ use ringfort_runtime::telemetry::Operation;
 /// The maximum size of a batch request's body. Five maximum-size values fit, including their base64
 /// and JSON overhead.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The maximum total size of the values in one batch response. Without a limit, a response with a
-/// thousand maximum-size values would need gigabytes of memory.
+/// The maximum total size of the values in one batch response, unless the caller is the deployed
+/// app, which has its own limit. Without a limit, a response with a thousand maximum-size values
+/// would need gigabytes of memory.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most operations in one batch.
 pub(crate) const BATCH_OPS_MAX: usize = 1000;
@@ -264,7 +265,8 @@ impl EncodedValue {
     }
 
     /// Encodes a value for a key listing in the same way as `/v1/changes` does: as `value` if it is
-    /// JSON, else as `text` if it is UTF-8, else as `value_b64`.
+    /// JSON, else as `text` if it is UTF-8, else as `value_b64`. A value with a content encoding is
+    /// always sent as `value_b64`.
     pub(crate) fn for_listing(sibling: &Sibling, now_ms: u64) -> Option<Self> {
         let encoded = Self::from_sibling(sibling, now_ms, coding::may_be_json)?;
         if encoded.value.is_some() || encoded.content_encoding.is_some() {
@@ -507,8 +509,8 @@ async fn read(
     }
 }
 
-/// The maximum number of concurrent reads in one batch. It applies only to callers with a resource
-/// quota (`Caller::share`), such as devices. [`ResponseBudget`] alone cannot bound their memory
+/// The maximum number of concurrent reads in one batch of a caller with a resource quota
+/// (`Caller::share`), such as a device. [`ResponseBudget`] alone cannot bound the batch's memory
 /// use, because each read buffers its value from several replicas before the budget is charged.
 const DEVICE_CONCURRENT_READS_MAX: usize = 8;
 

@@ -196,9 +196,7 @@ async fn read(
         return Ok(immediate_response);
     };
 
-    // A request from the app waits here, for at most `APP_WAIT_MAX`, so that the app's handler does
-    // not time out. Any other request holds one of the node's limited slots for concurrent
-    // requests. Such a request waits in `long_poll::respond`, which releases the slot first.
+    // Cap the wait of a request from the app, so that the app's handler does not time out.
     if caller.is_app() {
         let lookup = node
             .cache
@@ -207,6 +205,8 @@ async fn read(
         return Ok(lookup_response(&lookup, &headers));
     }
 
+    // Any other request holds one of the node's limited slots for concurrent requests.
+    // `long_poll::respond` releases that slot before it waits.
     Ok(long_poll::respond(
         &node.clone(),
         &caller.clone(),

@@ -86,10 +86,9 @@ fn value_response(
 
 /// Long-polls one key for `GET /v1/kv/{bucket}/{key}`.
 ///
-/// `is_wait_required` decides what happens if the key cannot be watched, for example because too
-/// many buckets are watched already. If the client sent `?wait=`, the flag is true and the request
-/// fails. If it sent only the `Prefer` header, which a server may ignore, the flag is false and the
-/// response is immediate.
+/// If the key cannot be watched, for example because too many buckets are watched already, the
+/// request fails if `is_wait_required` is set, and otherwise gets an immediate response. The flag
+/// is set for `?wait=`, but not for the `Prefer` header, which a server may ignore.
 pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,

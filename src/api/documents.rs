@@ -2,8 +2,8 @@
 //! routing table is stored as a document too, so [`crate::routing`] reuses these handlers for
 //! `/v1/routes`.
 //!
-//! Each version has a start time. It is "staged" before that time, and then "effective" ("in force"
-//! in messages).
+//! Each version has a start time. The version is staged until that time, and then takes effect.
+//! Messages call the effective version "in force".
 //!
 //! The history of all documents is immutable up to a timestamp called the seal. A wrong clock can
 //! push the seal into the future. `/v1/seal/reset` moves it back to the present.
@@ -243,9 +243,8 @@ pub(crate) async fn read(
         return Ok(response);
     }
 
-    // Wait only if the client is up to date. If no version is effective, a client that sent
-    // `If-None-Match` has an outdated copy, and gets the 404 at once. A client without that header
-    // waits until a version takes effect.
+    // Wait only if the client is up to date: its ETag matches, or it sent no ETag and no version is
+    // effective.
     let is_client_up_to_date = response.status() == StatusCode::NOT_MODIFIED
         || (current_version_number.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
     let wait = match wait {

@@ -51,10 +51,9 @@ impl Endpoint {
     }
 }
 
-/// Whether `path` is an extra route for requests in which a wildcard would be empty. axum's
-/// wildcards do not match the empty string. So `/v1/kv/{bucket}/{*key}` needs the extra route
-/// `/v1/kv/{bucket}/`, and `/app/{*path}` needs `/app/` and `/app`. The OpenAPI document omits the
-/// extra routes.
+/// Whether `path` is a route that exists only because axum's wildcards do not match the empty
+/// string. `/v1/kv/{bucket}/` is such a route for `/v1/kv/{bucket}/{*key}`, and so are `/app/` and
+/// `/app` for `/app/{*path}`. The OpenAPI document omits these routes.
 pub fn is_empty_wildcard_route(path: &str) -> bool {
     path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP_PREFIX)
 }

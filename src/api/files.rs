@@ -136,8 +136,8 @@ async fn resolve_bucket(node: &Node, name: &str) -> Result<Arc<FileBucket>, Prob
         if !matches!(error, NodeError::NoSuchBucket { .. }) {
             return Problem::from(error);
         }
-        // The default error message suggests a command that would create a bucket of the wrong
-        // kind, so replace the message.
+        // Replace the default message, because the command that it suggests would create a bucket
+        // of the wrong kind.
         let advice = format!("make it with `ringfort bucket create {name} --kind file`");
         let detail = format!("there is no bucket `{name}`; nothing was changed; {advice}");
         Problem {
@@ -340,8 +340,8 @@ async fn upload(
     Ok((headers, Json(FileView::from_version(&file, version))).into_response())
 }
 
-/// Records the change in the audit log if the caller has operator rights, like a person who uploads
-/// firmware. Changes by other callers, such as devices, are too frequent to record.
+/// Records the change in the audit log if the caller has operator rights. Changes by other callers,
+/// such as devices, are too frequent to record.
 async fn audit_if_by_operator(node: &Node, caller: &Caller, change: ManualEditKind, uri: &Uri) {
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::any_bucket_and_key(uri.path())

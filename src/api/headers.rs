@@ -57,9 +57,8 @@ pub(crate) fn scoped_idempotency_key(
     headers: &HeaderMap,
     caller: Option<&Caller>,
 ) -> Result<Option<Vec<u8>>, Problem> {
-    // In practice `caller` is always set, because the access middleware (`http::gate`) stores it in
-    // the request's extensions. It is an `Option` only so that handlers can pass the result of
-    // `Extensions::get` directly.
+    // `caller` is an `Option` only so that handlers can pass the result of `Extensions::get`. The
+    // access middleware (`http::gate`) always sets it.
     let (Some(key), Some(caller)) = (headers.get(&IDEMPOTENCY_KEY), caller) else {
         return Ok(None);
     };

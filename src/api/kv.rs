@@ -129,8 +129,8 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
     };
 
     if let Some(wait) = long_poll::requested_wait(&query, request.headers())? {
-        // Only a read with no other query options can be long-polled. For any other read, `?wait=`
-        // is an error, while the header `Prefer: wait` is ignored because it is only a hint.
+        // Only a read with the default options can be long-polled. For any other read, `?wait=` is
+        // an error, while the header `Prefer: wait` is ignored because it is only a hint.
         let has_default_options =
             options == ReadOptions::default() && query.bytes("sibling").is_none();
         let headers = request.headers().clone();

@@ -64,7 +64,8 @@ pub(crate) fn routes() -> Routes {
 pub struct UploadCertificateRequest {
     /// The certificate, in PEM format.
     pub certificate: String,
-    /// The certificate's private key, in PEM format.
+    /// The certificate's private key, in PEM format. May be omitted if `certificate` includes the
+    /// key.
     #[serde(default)]
     #[serde(rename = "key")]
     pub private_key: String,

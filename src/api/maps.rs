@@ -68,9 +68,8 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// Parses a patch according to its content type. JSON Merge Patch is supported, and JSON Patch is
-/// rejected. Any other body is parsed as Ringfort's own field operations (`add`, `set` and so on).
-/// These are accepted without `application/json`, so that they work with `curl -d`, which sends a
-/// form content type by default.
+/// rejected. Any other content type selects Ringfort's own field operations, such as `add` and
+/// `set`. This lets them work with `curl -d`, which sends a form content type by default.
 pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
     let media_type = content_type
         .split(';')

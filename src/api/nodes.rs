@@ -24,8 +24,8 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// How long a device may cache the list of nodes. A change of the cluster's membership takes
-/// minutes, so a list that is a few seconds old is still usable. Caching saves requests.
+/// How long a device may cache the list of nodes. A list of this age is still usable, because a
+/// change of the cluster's membership takes minutes.
 const CACHE_MAX_AGE: Duration = Duration::from_secs(5);
 
 pub(crate) fn routes() -> Routes {

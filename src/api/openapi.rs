@@ -306,8 +306,8 @@ fn security_requirements(need: Need) -> Value {
     }
 }
 
-/// A token can be limited to a part of the data. Returns a sentence for the route's description
-/// that explains how the route treats such a token, or an empty string if none is needed.
+/// Returns a sentence that explains how the route treats a token that is limited to a part of the
+/// data. Returns an empty string if no explanation is needed.
 fn limited_token_explanation(route: &Route) -> &'static str {
     match route.accessed_data {
         _ if route.required_rights == Need::Nothing => "",

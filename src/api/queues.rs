@@ -5,8 +5,8 @@
 //! worker sends the receipt back when it reports the result.
 //!
 //! A group is a sequence of jobs that run in order. An access token can be limited to some groups.
-//! A request names its group in the query or in the receipt, and the access middleware does not
-//! look for it there. Each handler therefore enforces that limit itself.
+//! Each handler enforces that limit itself, because the access middleware does not read the group
+//! from a request's query or receipt.
 
 pub mod orders;
 
@@ -408,8 +408,7 @@ async fn put_job(
             .await?;
     }
 
-    // If the JavaScript app deployed on the cluster sends this request while it runs another job,
-    // the `JobRun` extension holds the state of that running job.
+    // `JobRun` is present if the deployed app sends this request while running another job.
     let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
     let response = node
         .queues

@@ -2,9 +2,9 @@
 //! its id, for example a device id. Each lock has at most one holder, and stores a value (its
 //! state) that only the holder may save.
 //!
-//! An external process (a program) acquires a lock with `take_id`. It receives a fencing token
-//! (`fence`), which it must send with each save. A save with a stale token is refused. Its payload
-//! is kept separately as a "refused state", so that an operator can inspect it.
+//! A client program acquires a lock with `take_id`, and receives a fencing token (`fence`) that it
+//! must send with each save. A save with a stale token is refused, but its payload is kept as a
+//! "refused state" for an operator to inspect.
 
 use axum::body::Body;
 use axum::extract::{Request, State};

@@ -1,5 +1,5 @@
-//! `/v1/restore-points` lists the times that the automatic backups can restore, and restores the
-//! cluster or some of its buckets as they were at such a time.
+//! `/v1/restore-points` provides point-in-time restore of the cluster or of selected buckets. It
+//! also lists the periods that the automatic backups cover.
 
 use std::collections::BTreeSet;
 
@@ -79,26 +79,27 @@ fn describe_request(success: ResponseSpec) -> OperationSpec {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreToTimeRequest {
-    /// A time with its zone, how long ago such as `10m`, or `now`. The newest saved moment that is
-    /// not after it is restored.
+    /// The time to restore to: a timestamp with a time zone, a duration before now such as `10m`,
+    /// or `now`. The latest restore point at or before that time is used.
     pub at: String,
-    /// Restore only these buckets. Without any, everything is restored into a new cluster.
+    /// Restore only these buckets. If the list is empty, everything is restored into a new cluster.
     #[serde(default)]
     pub buckets: Vec<String>,
-    /// Restore the one bucket under this new name.
+    /// Restore the bucket under this new name. Not allowed if `buckets` names several buckets.
     #[serde(default, rename = "as")]
     pub new_name: Option<String>,
     /// If a bucket exists, replace its content.
     #[serde(default)]
     pub replace: bool,
-    /// Use only the backups in this place. By default, the one with the later moment is used.
+    /// Use only the backups on the machines, or only those in S3. By default, both are searched.
     #[serde(default)]
     pub place: Option<BackupPlace>,
-    /// The id of the cluster that made the backups. By default it is this cluster, or the only
-    /// other one if this cluster is empty.
+    /// The id of the cluster that made the backups. The default is this cluster. If this cluster is
+    /// empty and all backups come from one other cluster, the default is that cluster.
     #[serde(default)]
     pub cluster: Option<String>,
-    /// Let the restored cluster replace the original at once, instead of becoming a copy.
+    /// Let the restored cluster take over from the original at once. By default, the restored
+    /// cluster is a copy, which contacts no external server until an admin promotes it.
     #[serde(default)]
     pub promote: bool,
     /// The buckets to restore empty, without their values.

@@ -43,9 +43,9 @@ const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            // This route requires the scope `observe` instead of read access. It shows sizes and
-            // digests but never a value, so an operator can use it without access to the data.
-            // Conversely, a client with only read access cannot learn which nodes store a key.
+            // This route needs the scope `observe`, not read access, because it shows placement,
+            // sizes and digests but never a value. Operators can thus use it without access to the
+            // data, and clients with only read access cannot learn which nodes store a key.
             Route::get(
                 LOCATE_KEY_PATH,
                 Need::Observe,

@@ -90,9 +90,8 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct SettingChanged {
     pub setting: SettingView,
-    /// Whether the change also removed the stored password for an external server. Changing that
-    /// server's address or certificate authority removes the password, which must then be set
-    /// again.
+    /// Whether the change also removed the stored password for an external server. This happens if
+    /// the server's address or certificate authority changes. The password must then be set again.
     #[serde(rename = "dropped_password")]
     pub was_password_removed: bool,
 }
@@ -147,8 +146,8 @@ async fn set_setting(
     apply_setting(&node, &caller, &uri, &headers, &value_text).await
 }
 
-/// Converts a JSON value to the text form of a setting, by the same rules as for a value in the
-/// configuration file. The items of an array are joined with commas.
+/// Converts a JSON value to the text form of a setting, by the same rules as the configuration
+/// file. Returns `None` for null, an object, or an array with an item that is not a string.
 fn to_config_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),

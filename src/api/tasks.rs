@@ -192,9 +192,9 @@ pub(crate) fn program_routes() -> Routes {
                 "Send a program's heartbeat",
                 program_heartbeat,
             )
-            // `CheckedByHandler` makes the access middleware admit tokens that are limited to some
-            // buckets. A program with such a token may use a `register` bucket (a bucket of locks).
-            // It can acquire a lock only with a session, which it gets from this route.
+            // `CheckedByHandler` admits even tokens that are limited to some buckets. A program
+            // with such a token needs a session from this route to take a lock in a `register`
+            // bucket.
             .accessing(AccessedData::CheckedByHandler)
             .described(describe_program_heartbeat),
         ],

@@ -1,5 +1,6 @@
-//! `POST /v1/kv/{bucket}` appends a value to a topic. A topic is a key prefix. Each appended value
-//! is stored under a new key with that prefix, and these keys sort by time.
+//! `POST /v1/kv/{bucket}` appends a value to a topic. A topic is a key prefix, and each appended
+//! value is stored under a new key with that prefix. The new keys sort by time, except those
+//! derived from an `Idempotency-Key` header that is not a version 7 UUID.
 
 use axum::Json;
 use axum::extract::{Request, State};

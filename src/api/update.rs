@@ -89,8 +89,7 @@ pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
 }
 
 /// Receives a signed release and starts a rolling upgrade to it. With the query flag `wait`, the
-/// release is only stored (staged), and the upgrade starts when an operator sends the action
-/// `resume`.
+/// upgrade does not start until an operator sends the action `resume`.
 pub async fn upload_release(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -110,9 +109,9 @@ pub async fn upload_release(
     Ok((StatusCode::ACCEPTED, Json(upgrade_status)))
 }
 
-/// Performs the action that the last path segment names. `fetch` downloads a release from the
-/// software vendor's server and starts an upgrade to it. The other actions, such as `pause` and
-/// `rollback`, apply to the current upgrade.
+/// Performs the action that the last path segment names. `fetch` downloads the vendor's newest
+/// release and upgrades to it, unless this machine already runs it. The other actions, such as
+/// `pause` and `rollback`, apply to the current upgrade.
 pub async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,

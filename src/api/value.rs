@@ -250,9 +250,9 @@ pub(crate) fn is_executable(content_type: &str) -> bool {
         return false;
     }
 
-    // The content type may be a comma-separated list, and a browser then uses the last type. So
-    // check the later items too. Skip those without a slash: they can result from splitting a
-    // quoted parameter, as in `video/webm; codecs="vp8, vorbis"`.
+    // The content type may be a comma-separated list, of which a browser uses the last item. So
+    // check the later items too. Skip a later item that has no slash, because it may be the rest of
+    // a quoted parameter, as in `video/webm; codecs="vp8, vorbis"`.
     let mut items = content_type.split(',');
     items
         .next()

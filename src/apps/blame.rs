@@ -16,8 +16,8 @@ use crate::messages::{FROM_EXTERNAL_SERVER_HEADER, ServerFailure};
 use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 
-/// A nested request failed for a reason outside the app's control. If the call then fails too, the
-/// app is not blamed. Such a failure does not count towards an automatic rollback of the app.
+/// The failure of a nested request for a reason outside the app's control. If the call then fails
+/// too, that does not count towards an automatic rollback of the app.
 #[derive(Clone)]
 pub(crate) enum DependencyFailure {
     /// Ringfort cannot serve the request now, or a setting that the request needs is missing. A

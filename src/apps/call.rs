@@ -115,12 +115,11 @@ pub enum CallError {
     /// The call had no effect and can be retried. There are two cases:
     ///
     /// - Ringfort refused a task's request before the task had changed anything.
-    /// - An object's method ran speculatively, on a possibly stale copy of the object's state. It
-    ///   must run again after a consistent read.
+    /// - An object's method was given a possibly stale copy of the object's state, and must be
+    ///   retried after a consistent read.
     RetryNeeded,
-    /// An object's method failed while it ran speculatively, on the local replica of the object's
-    /// state. That replica may be stale. The receiver of this error must check that the replica was
-    /// up to date. Only then is the failure logged and counted.
+    /// An object's method failed while it ran on a possibly stale copy of the object's state. The
+    /// failure is logged and counted only after the caller has confirmed that the copy was current.
     SpeculativeFailure(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,

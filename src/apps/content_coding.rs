@@ -17,9 +17,8 @@ pub enum CodingError {
     Damaged(#[from] io::Error),
 }
 
-/// Returns the decompressed body, and updates `headers` to match. A `Content-Encoding` value that
-/// is not a compression format is ignored. Examples are `identity`, and `utf-8`, which some devices
-/// send.
+/// Returns the decompressed body, and updates `headers` to match. Ignores a `Content-Encoding` that
+/// is not a known compression format, because some devices send values such as `utf-8`.
 pub fn decode(
     headers: &mut HeaderMap,
     mut body: Bytes,

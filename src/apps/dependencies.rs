@@ -181,9 +181,9 @@ impl RecentErrors {
         }
     }
 
-    /// Finds the most frequent error of the last five minutes. Considers only the HTTP handler and
-    /// the methods of stored objects. Returns the export that failed, and the time of the error's
-    /// first occurrence.
+    /// Among the errors that have occurred in the last five minutes, finds the one with the highest
+    /// total count. Returns its export and the time of its first occurrence. Only errors of the
+    /// HTTP handler and of stored objects' methods are considered.
     pub(crate) fn export_with_most_frequent_error(&self) -> Option<(&Resource, WallTime)> {
         let recent_call_errors = self.0.iter().filter(|((export, _), occurrences)| {
             (export.name == HTTP_HANDLER_EXPORT || export.name.contains('.'))

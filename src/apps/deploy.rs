@@ -99,16 +99,18 @@ impl OfferReview {
 
 #[derive(Debug, Clone, Copy)]
 pub struct ApplyOptions {
-    /// The app's revision number at the time of planning. If this is set and the app's revision has
-    /// changed since, the deployment is refused.
+    /// The `revision` of the plan. If the app's revision has changed since, the deployment is
+    /// refused, unless it would change nothing.
     pub expected_revision: Option<u64>,
-    /// Whether the new version is rolled back automatically if it fails.
+    /// Whether to roll the new version back automatically if it fails. This is ignored if a
+    /// rollback would be unsafe, for example because the version raises the format of stored
+    /// objects.
     pub rolls_back_on_failure: bool,
 }
 
-/// The timeout for fetching a package from the peer that computed its plan. It suffices for the
-/// largest package at 5 Mbit/s. All peers are queried, so a peer that has just become unresponsive
-/// delays a deployment by this long.
+/// The timeout for fetching a package from the peer that planned it. It suffices for the largest
+/// package at 5 Mbit/s. The fetch waits for all peers, so one that has just become unresponsive
+/// delays the deployment by this long.
 const PACKAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Deployments {
@@ -238,8 +240,8 @@ impl Deployments {
     ) -> Result<Plan, NodeError> {
         let _guard = self.deploy_lock.lock().await;
         // Each step replaces a resource's whole definition, which could undo a concurrent change.
-        // So use optimistic concurrency: a step is refused if its resource has changed since the
-        // state that is read here.
+        // So the steps run as `versioned_caller`, whose commands are refused if their resource
+        // changes after this point.
         self.control.raft.catch_up().await?;
         let versioned_caller = caller.based_on(self.control.state());
         let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
@@ -253,9 +255,8 @@ impl Deployments {
                 .into());
         }
 
-        // A step may need a higher format level (the version of the cluster's data formats).
-        // Raising the level can fail, so do it before the first step. A later failure would leave
-        // the deployment half done.
+        // Raise the cluster's data format level as far as the steps need. This can fail, so do it
+        // before the first step, when a failure cannot leave the deployment half done.
         if let Some(required_level) = steps.iter().map(|step| step.command.level()).max() {
             self.control
                 .ensure_format_level(caller, required_level)
@@ -438,10 +439,9 @@ impl Deployments {
         Ok(self.host.status().await)
     }
 
-    /// Returns a bucket that could lose data when the app runs after a restore. Such a bucket is
-    /// replicated to a second cluster, which may hold values newer than the backup. The app's
-    /// stored objects resume from their older, restored state, so their writes could overwrite
-    /// those values.
+    /// Returns a bucket whose values on a second cluster could be overwritten after a restore. The
+    /// app's stored objects resume from the backup, and their writes are replicated to that
+    /// cluster, which may hold newer values.
     pub fn bucket_at_risk_of_overwrite(&self) -> Option<String> {
         let state = self.control.state();
         let link_terms = &state.site_link()?.terms;
@@ -452,12 +452,11 @@ impl Deployments {
             .cloned()
     }
 
-    /// Adds to `writable_buckets` the output buckets in which the active package and `next_package`
-    /// differ. An output bucket is one that stored objects may write to.
+    /// Adds the output buckets that `next_package` introduces or drops to the cluster's
+    /// `writable_buckets`. An output bucket is one that stored objects may write to.
     ///
-    /// An object first commits such a write together with its own state, and delivers it to the
-    /// bucket later. By then, the active version of the app may not declare the bucket. The write
-    /// is still delivered if the bucket is in `writable_buckets`.
+    /// An object's writes are delivered asynchronously, possibly under a version that does not
+    /// declare their bucket. Without this record, that version would refuse to deliver them.
     async fn record_output_buckets(
         &self,
         caller: &Caller,
@@ -524,10 +523,10 @@ impl Deployments {
             .ok()
             .and_then(Option::as_deref);
         let rolled_back_package = match state.sections.rolled_back_package {
-            // Planning detects an admin's changes by comparing the resources with the package that
-            // last defined them. That is normally the active package. After a rollback it is the
-            // rolled-back package, because a rollback restores no resource definitions. If that
-            // package is unreadable, the plan lists its definitions as an admin's changes.
+            // Planning finds an admin's changes by comparing each resource with the package that
+            // last defined it. After a rollback, that is the rolled-back package, because a
+            // rollback restores only the code. If that package is unreadable, its definitions are
+            // taken for an admin's changes.
             Some(id) => self.open_without_trust_check(id).await.ok(),
             None => None,
         };

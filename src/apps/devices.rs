@@ -71,8 +71,8 @@ pub struct DeviceList {
     /// The cursor to pass as `after` for the next page; null on the last page. A page may be short
     /// or empty even if it is not the last.
     pub next: Option<String>,
-    /// Whether the list may be incomplete. For each class and alarm, the filter `alarm` searches
-    /// only the first 1,000 of the app's objects.
+    /// Whether the list may be incomplete. The filter `alarm` finds at most 1,000 objects for each
+    /// class and alarm.
     pub is_truncated: bool,
     /// The numbers of devices in the selected fleet, or in all fleets. The search text and the
     /// filter do not affect them.
@@ -247,9 +247,9 @@ impl Devices {
             fleet: query.fleet.clone(),
             id_substring: query.text.clone(),
             after_id: query.after_id.clone(),
-            // The nodes filter by the default activity window, but the query's window may be
-            // longer. So let them filter only where that cannot drop a match. `matching_rows`
-            // applies the query's window afterwards.
+            // The nodes can filter only by the default activity window, which may be shorter than
+            // the query's. So they must not filter for active devices if the query has its own
+            // window. `matching_rows` applies that window afterwards.
             is_active: match query.filter {
                 Filter::Quiet => Some(false),
                 Filter::Active if query.active_window_s.is_none() => Some(true),

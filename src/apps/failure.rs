@@ -103,8 +103,8 @@ impl EngineFailure {
             .collect();
 
         // If the stack has no frames of the app, group by the frames of the prelude (Ringfort's own
-        // JavaScript). For example, the prelude validates a method's new state and writes after the
-        // method has returned, so its errors have no frame of the app.
+        // JavaScript). This happens, for example, when the prelude rejects the state that a method
+        // has returned.
         let prelude_frames = thrown
             .stack
             .lines()

@@ -313,10 +313,9 @@ impl Host {
             .try_acquire_many_owned(permit_count)
             .map_err(|_full| CallError::Busy)?;
 
-        // The token's hash is added to idempotency keys, to keep the keys of different tokens
-        // apart. Omit the hash below data format level 4, where the cluster may still have nodes of
-        // an older release. Those nodes do not add it, and a retry must get the same key on every
-        // node.
+        // The token's hash keeps the idempotency keys of different tokens apart. Omit it below data
+        // format level 4. The cluster may then have older nodes that do not use the hash, and a
+        // retry must get the same key on every node.
         let token_hash = match caller.token_identity() {
             Some(token_hash) if self.control.state().level() >= FormatLevel::FOUR => {
                 Some(token_hash)
@@ -537,7 +536,7 @@ impl Host {
         })))
     }
 
-    /// Rolls a new version back if it fails on this node.
+    /// Rolls the active version back if it fails on this node during its trial period.
     async fn roll_back_if_failing(&self) -> Result<(), NodeError> {
         let state = self.control.state();
         let app = &state.sections.app;
@@ -567,8 +566,8 @@ impl Host {
             return Ok(());
         }
 
-        // A single faulty device must not cause a rollback. So if all failures on this node come
-        // from one device, add the devices that the other nodes have counted, and decide again.
+        // If all failures on this node come from one device, the device may be at fault. So find
+        // out from the other nodes which devices have called and failed there, and decide again.
         if rollback_counts.iter().any(CallCounts::blames_one_device) {
             if state.active_app_version()?.deployed_ms.abs_diff(now_ms)
                 < SINGLE_DEVICE_ROLLBACK_DELAY_MS

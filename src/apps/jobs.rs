@@ -86,8 +86,8 @@ impl AppJobRunner for Host {
 }
 
 /// Returns the name of the exported function to run for a job. The running version's manifest takes
-/// precedence over `job.export_name`. That name comes from the task or sink definition, which a
-/// rollback does not restore. So it may name a function that only the rolled-back version has.
+/// precedence over `job.export_name`. A rollback does not restore task and sink definitions, so
+/// `job.export_name` may name a function that only the rolled-back version has.
 fn export_for_job(package: &Package, job: &AppJob<'_>) -> Option<String> {
     let manifest = &package.manifest;
     let is_requested_export = |export: &&str| *export == job.export_name;

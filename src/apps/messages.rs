@@ -80,9 +80,10 @@ pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     text
 }
 
-/// Parses the headers that the app has set, and drops those reserved for the node. Also drops
-/// credentials, unless `is_for_external_server` is set: an external server may require its own
-/// token.
+/// Parses the headers that the app has set. Returns `None` if they are invalid or too many.
+///
+/// Drops the headers that are reserved for the node. Keeps credentials only in a request to an
+/// external server, which may require its own token.
 pub(crate) fn headers_from_engine(text: &str, is_for_external_server: bool) -> Option<HeaderMap> {
     // Leave room for the headers that the node adds.
     let mut headers = HeaderMap::with_capacity(8);

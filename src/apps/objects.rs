@@ -1,13 +1,12 @@
-//! Routes calls to the app's stored objects. A stored object is an instance of one of the app's
-//! classes, and its state is stored in one row. A "turn" is one method call or timer run of an
-//! object. A "put" is an object's write to another bucket. It is first committed in the object's
-//! row, and delivered to that bucket afterwards.
+//! Routes calls to the app's stored objects (see `docs/internals/adr/0039-objects.md`). A stored
+//! object is an instance of one of the app's classes, and its state is stored in one row.
 //!
-//! A call is sent to the first reachable node that holds a replica of the object's row (an
-//! "owner"). That node runs the object's calls one at a time (see
-//! `docs/internals/adr/0039-objects.md`). This routing only avoids write conflicts; correctness
-//! does not depend on it. If a call is known to have had no effect, it can be retried on the next
-//! replica.
+//! A call goes to the first reachable replica of that row, which runs the object's calls one at a
+//! time. This routing only avoids write conflicts; correctness does not depend on it. So a call
+//! that is known to have had no effect can be retried on the next replica.
+//!
+//! A "turn" is one method call or timer run of an object. A "put" is an object's write to another
+//! bucket or queue. A put is first committed in the object's row, and delivered afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -246,12 +245,12 @@ impl Objects {
         });
         let mut response = self.route_call(&key, &call).await;
 
-        // Avoid a deadlock between a queued job and the object that it calls. The object refuses
-        // calls until its puts are delivered. But a put may wait for room in the job's queue, and
-        // the job frees that room only after its call succeeds.
+        // A queued job can deadlock with the object that it calls. The object refuses calls until
+        // its puts are delivered, a put waits for room in the job's queue, and the job frees that
+        // room only after its call succeeds.
         //
-        // If that is possible, retry with `calling_job` set, which makes the object accept the
-        // call. Retry on this node, because a forwarded call cannot include `calling_job`.
+        // If this deadlock is possible, retry with `calling_job` set, which makes the object accept
+        // the call. Retry on this node, because a forwarded call cannot include `calling_job`.
         if let (Err(ObjectError::Refused(Refusal::PutsUndelivered(_))), Some(calling_job)) =
             (&response, calling_job)
             && Box::pin(self.job_queues.may_block_puts(&calling_job))
@@ -263,9 +262,9 @@ impl Objects {
         Ok(response?)
     }
 
-    /// Returns the scope of the call's idempotency key (`once`): hashes that bind the key to this
-    /// caller and argument. Returns `None` if the call has no key, or if its key is valid for any
-    /// caller and argument.
+    /// Returns the hashes that bind the call's idempotency key (`once`) to this caller and
+    /// argument. Returns `None` if the call has no key, if the key identifies a queued job, or if
+    /// the cluster's data format level is below 4.
     fn once_scope(
         &self,
         caller: &Caller,
@@ -310,13 +309,13 @@ impl Objects {
                 once: Some(once_key),
                 argument,
             } => {
+                // The job saves the call's result under `key_parts`, and replays it if the call is
+                // repeated.
                 let mut key_parts =
                     vec![class.clone(), id.clone(), method.clone(), once_key.clone()];
-                // The job saves each call's result under `key_parts`, and replays the result if the
-                // call is repeated. Include the argument, so that a call that reuses `once_key`
-                // with another argument is not replayed. That call then reaches the object, which
-                // refuses it. Omit the argument if `once_key` contains the job's id, because such a
-                // key is valid for any argument.
+                // Include the argument, so that a call that reuses `once_key` with another argument
+                // reaches the object and is refused. A `once_key` that contains the job's id is
+                // valid for any argument.
                 if !once_key.contains(&job_run.job.id.to_string()) {
                     key_parts.extend(argument.clone());
                 }

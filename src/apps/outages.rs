@@ -14,9 +14,9 @@ use ringfort_proto::resource::ResourceKind;
 /// How long an outage must last before the alarm is raised. A short restart of the server should
 /// not raise the alarm.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
-/// The alarm ends this long after the last failed request. This node may never see the outage end,
-/// because the successful retry may run on another node. The period is much longer than the retry
-/// interval of a waiting job, which is at most 30 s.
+/// The alarm expires this long after the last failed request, because the retry that ends the
+/// outage may run on another node. The period is much longer than the retry interval of a waiting
+/// job, which is at most 30 s.
 const ALARM_EXPIRY: Duration = Duration::from_secs(150);
 
 /// The current outages, by server name.
@@ -31,9 +31,9 @@ struct Outage {
 }
 
 impl Outages {
-    /// Records the result of a request to a server. `outage_message` is `None` if the server
-    /// accepted the request, which ends its outage. A failed request starts or extends an outage
-    /// only if a queued job sent it.
+    /// Records the result of a request to a server. If `outage_message` is `None`, the server is
+    /// available, and its outage ends. Otherwise an outage starts or continues, but only if a
+    /// queued job sent the request.
     pub(crate) fn record(
         &self,
         server: &str,

@@ -93,9 +93,8 @@ pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret>
     names.into_iter().map(to_view).collect()
 }
 
-/// Masks secrets in the log lines and errors of one app process. A secret's old value stays masked
-/// after an admin replaces it, because the process may still hold that value, and it often still
-/// works.
+/// Masks secrets in the log lines and errors of one app process. A replaced secret stays masked,
+/// because the process may still hold it and it is often still valid.
 #[derive(Default)]
 pub(crate) struct SecretMask {
     /// The current and the replaced secrets, oldest first.
@@ -135,9 +134,9 @@ impl SecretMask {
     pub(crate) fn apply(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for pattern in &self.patterns {
-            // A secret may be truncated. The JavaScript engine cuts off long texts, and
-            // `console.log` shortens nested strings with an ellipsis. So also mask a secret's
-            // prefix at the end of the text and before each ellipsis.
+            // Also mask a truncated secret: a prefix of it at the end of the text or before an
+            // ellipsis. The JavaScript engine cuts off long texts, and `console.log` shortens
+            // nested strings with an ellipsis.
             let masked = text.replace(pattern, MASK);
             let parts = masked
                 .split(ELLIPSIS)

@@ -31,8 +31,8 @@ pub enum ServedBody {
     },
 }
 
-/// Marks the response of a handler that may have written, which even a `GET` handler can do. An
-/// error that replaces such a response must not tell the client that nothing was changed.
+/// A response extension: the handler may have written data, which even a `GET` handler can do. An
+/// error that replaces the response must not claim that nothing was changed.
 #[derive(Debug, Clone, Copy)]
 pub struct MayHaveWritten;
 

@@ -43,9 +43,8 @@ const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
 /// The timeout of an outgoing request from the app's HTTP handler. It is below the handler's own
 /// time limit, so that the app can still catch the error.
 const HANDLER_FETCH_TIMEOUT: Duration = Duration::from_secs(8);
-/// The timeout of an outgoing request from a background job. One kind of job delivers a bucket's
-/// changes to the app (a sink). The timeout is below the time limit of such a job, so that the job
-/// can still catch the error.
+/// The timeout of an outgoing request from a background job. It is below the time limit for
+/// delivering a sink's events to the app, so that such a job can still catch the error.
 const JOB_FETCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// The HTTP statuses that mean that a server, or its proxy, is temporarily unavailable.
 const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];

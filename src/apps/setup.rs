@@ -88,8 +88,7 @@ impl<'p> SetupPlan<'p> {
             notes: Vec::new(),
         };
         // Plan at the newest data format level, so that no step is refused because the level is too
-        // low. A real deployment likewise raises the level as far as its steps need. The empty
-        // state that `validate_manifest` passes has no level of its own.
+        // low. A real deployment raises the level as far as its steps need.
         plan.state.sections.format = FormatLevel::NEWEST.to_stored();
 
         plan.add_buckets(state, &mut site_overrides)?;
@@ -381,9 +380,11 @@ impl<'p> SetupPlan<'p> {
         }))
     }
 
-    /// Plans the steps for a fleet (a group of devices that authenticate with the fleet's public
-    /// keys). Keys that an admin has added stay, and keys that an admin has removed are not added
-    /// again. A key is removed if the previous manifest declared it and the new manifest does not.
+    /// Plans the steps for a fleet: a group of devices that authenticate with the fleet's public
+    /// keys.
+    ///
+    /// A key is removed only if the previous manifest declared it and the new one does not. Keys
+    /// that an admin has added therefore stay. Keys that an admin has removed are not added again.
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), ManifestError> {
         let manifest_path = ["fleets", name];
         let existing_definition = self

@@ -445,8 +445,8 @@ impl<'s> SiteOverrides<'s> {
     }
 
     /// Merges the definition of a sink, which delivers the changes of buckets to a consumer. The
-    /// merge never removes one of the site's buckets from the sink, and never shortens the
-    /// retention period (`keep`). Either would delete logged changes.
+    /// merge never removes a bucket that the sink has now, and never shortens the retention period
+    /// (`keep`). Either would delete logged changes.
     pub(crate) fn merge_sink(&mut self, name: &str, declared: &sink::Document) -> sink::Document {
         let Ok(existing) = self.state.sink(name) else {
             return declared.clone();

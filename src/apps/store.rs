@@ -215,7 +215,7 @@ impl PackageStore {
         let _prune_result = worker::run_blocking("pruning packages", move || Ok(prune())).await;
     }
 
-    /// Deletes the stored packages that are neither active nor needed for a rollback.
+    /// Deletes the stored packages that the cluster no longer refers to, except recent uploads.
     pub(crate) async fn prune(self: Arc<Self>) -> Result<(), NodeError> {
         for (file, version) in self
             .files

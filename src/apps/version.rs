@@ -49,17 +49,17 @@ use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// Limits two kinds of extra process, each counted separately: a role's replaced processes that are
-/// still finishing their jobs, and processes that run a single job in isolation. The limit is low
-/// because each process may hold a full JavaScript heap.
+/// The limit on a role's replaced processes that are still finishing their jobs. The same limit
+/// applies separately to the processes that run one job in isolation. It is low because each
+/// process may hold a full JavaScript heap.
 const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The retry delay after a process has failed to start.
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// A speculative method runs on the local copy of its object's state, which may be stale. If such a
-/// method exceeds a resource limit, its process is restarted, and speculation is disabled for this
-/// long. Without the pause, every stale copy could cause another restart.
+/// How long speculation is disabled after a speculative method has exceeded a resource limit. Such
+/// a method runs on a possibly stale copy of its object's state. Without the pause, every stale
+/// copy could force another process restart.
 const SPECULATION_PAUSE: Duration = Duration::from_secs(60);
 /// The maximum number of crash reports for one version, with one report per distinct failure. More
 /// reports would evict the node's own crash reports.
@@ -76,9 +76,9 @@ pub(crate) type CallQueues = BTreeMap<Role, mpsc::Sender<Call>>;
 /// The counts that determine whether the app is rolled back automatically. Index 1 counts the timer
 /// runs of stored objects, and index 0 the other calls.
 ///
-/// A rollback requires failures from more than one sender (a device or an object). In a combined
-/// count, one faulty device could look like two senders: the device itself, and the timer of the
-/// object that it uses.
+/// There is no rollback if only one sender (a device or an object) fails while others succeed. In a
+/// combined count, one faulty device could look like two senders: the device itself, and the timer
+/// of the object that it uses.
 pub(crate) type RollbackCounts = [CallCounts; 2];
 
 pub(crate) struct Version {
@@ -154,8 +154,8 @@ impl VersionStats {
         let [call_counts, timer_counts] = &mut self.rollback_counts;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
 
-        // For a timer, or a method that a job calls, it is unknown whose input is being processed.
-        // So if the app has visitors, treat such a call like a call from a visitor.
+        // If the app has visitors, a timer or a method that a job calls may be processing their
+        // input. So treat such a call like a call from a visitor.
         let sender_id = if is_timer {
             None
         } else {
@@ -606,9 +606,9 @@ impl Version {
         for counts in stats.counts_for_call(call.work.role(), Some(&call)) {
             counts.count_call(call.sender_id, has_failed && !has_dependency_failed);
         }
-        // The alarm ignores failures that all come from one sender, because that is normally a
-        // faulty device. But a single web caller (a user, or a visitor such as a webhook) must be
-        // able to raise the alarm. So count a web caller's failure as having no sender.
+        // Count the failure of a web caller (a user or a visitor) as having no sender. Otherwise
+        // the alarm would take a single failing caller, such as a webhook, for a faulty device and
+        // ignore it.
         if has_failed && !has_dependency_failed && call.sender_id.is_some_and(is_user_or_visitor_id)
         {
             stats.current_period_counts.mark_failure_unattributed();
@@ -693,8 +693,8 @@ impl Version {
         }
     }
 
-    /// Logs a failure, and requests a crash report for it. Failures with the same grouping key
-    /// share one report.
+    /// Logs a failure, and requests a crash report unless the version has `CRASH_REPORTS_MAX`
+    /// already. Failures with the same grouping key share one report.
     pub(crate) fn record_failure(self: &Arc<Self>, failure: EngineFailure) {
         let log_text = match failure {
             // The app has just logged the error itself, so omit the details.

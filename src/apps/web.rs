@@ -120,10 +120,11 @@ impl Web {
         running_app.pages.clone().ok_or(CallError::NoApp)
     }
 
-    /// Counts one call against the caller's rate limit, and returns the caller's quota state. A
-    /// call over the limit is delayed, because a browser would not retry a refused request for an
-    /// image. It is refused after `RATE_WAIT_MAX`, or if too many of the caller's calls wait. The
-    /// error is the number of seconds after which to retry.
+    /// Counts one call against the caller's rate limit, and returns the caller's quota state.
+    ///
+    /// A call over the limit waits, because a browser would not retry a refused request for an
+    /// image. The call is refused if it has waited for `RATE_WAIT_MAX`, or if the caller has no
+    /// free request slot. The error is the number of seconds after which to retry.
     pub async fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
         let (owner, bytes_per_hour) = match caller {
             WebCaller::User { id, .. } => (ShareOwner::user(id), USER_BYTES_PER_HOUR),

@@ -1,7 +1,9 @@
-//! Takes jobs from the app's queues, and passes each job to an exported function of the app. The
-//! app's manifest names that function for each queue, and sets the number of workers per node
-//! (`at_once`). A job has a limited number of attempts. An attempt counts only if the job itself
-//! fails, and not if it is refused or interrupted.
+//! Takes jobs from the app's queues, and passes each job to an exported function of the app. For
+//! each queue, the app's manifest names that function and sets the number of workers per node.
+//!
+//! A job has a limited number of attempts. An attempt counts only if the job's code fails. It does
+//! not count if it is interrupted, or if Ringfort or an external server refuses a request that the
+//! job has sent.
 
 mod attempt;
 mod dead;
@@ -74,8 +76,8 @@ fn take_options() -> TakeOptions {
     }
 }
 
-/// Converts an attempt's outcome to a report for the queue. The error text needs no redaction,
-/// because it is stored only in the job.
+/// Converts an attempt's outcome to a report for the queue. The app's error text may contain user
+/// data. It is passed on unredacted, because the queue stores it only with the job's own data.
 fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u64) -> Report {
     let [min_ms, max_ms] = REFUSAL_DELAY_RANGE_MS;
     match outcome {

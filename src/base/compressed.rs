@@ -22,9 +22,9 @@ const HEAD_BYTES: u64 = 512;
 /// times, but nested layers multiply. Without a limit, a tiny upload could keep a node busy for
 /// days.
 const EXPANSION_MAX: u64 = 1100;
-/// The maximum ratio of decompressed to compressed size for an imported file. It is lower than
-/// [`EXPANSION_MAX`], which applies to other files such as backups, because importing rows costs
-/// far more per byte than restoring a backup.
+/// The maximum ratio of decompressed to compressed size for an imported file. It is stricter than
+/// the general [`EXPANSION_MAX`], because an import costs far more per byte than, for example,
+/// restoring a backup.
 const IMPORT_EXPANSION_MAX: u64 = 250;
 /// Up to this decompressed size, a file may expand by any factor.
 const EXPANSION_CHECK_THRESHOLD_BYTES: u64 = 64 << 20;

@@ -16,7 +16,8 @@ pub enum Privacy {
     /// Everyone may read the file, but it must not be world-writable. It may be group-writable only
     /// if its group is the owner's private group or root's group.
     Public,
-    /// Only the file's owner, the file's group and root may read it.
+    /// The file must not be world-readable, and only its owner may have write access. The owner
+    /// must be root or the current user.
     Secret,
 }
 
@@ -150,15 +151,15 @@ struct FileAccess {
 }
 
 impl FileAccess {
-    /// Whether the file's group is private: either root's group, or a group whose ID equals the
-    /// owner's user ID. `useradd` creates such a group for each user, often with umask 002. Every
-    /// new file is then group-writable, but the group has no other member.
+    /// Whether the file's group is root's group, or its ID equals the owner's user ID. `useradd`
+    /// gives each user such a group, with no other member. Group write access is then harmless, and
+    /// is common because of umask 002.
     fn group_is_private(&self) -> bool {
         self.group == 0 || self.group == self.owner
     }
 
     /// If other users have too much access, returns what they can do (`read` or `changed`) and a
-    /// mode that would be accepted. A shared group must not have write access: whoever can change a
+    /// mode that would be accepted. Write access matters even for a public file, because a
     /// configuration or a certificate decides whom the node trusts.
     fn excess_access(&self, privacy: Privacy) -> Option<(&'static str, &'static str)> {
         let is_world_writable = self.mode & 0o002 != 0;

@@ -58,6 +58,7 @@ mod word {
     pub const LOG_END: usize = 4;
     pub const EVENT_END: usize = 5;
     pub const LAST_REPORTED_PANIC: usize = 6;
+    /// A flag that the worker sets when it starts to read the supervisor's log lines.
     pub const WORKER_READS_LOG: usize = 7;
     pub const SLOT_LENGTHS: usize = 8;
     pub const RUNNING_COUNTS: usize = 16;
@@ -418,10 +419,9 @@ pub fn record_runtime_heartbeat() {
     add_to_word(word::RUNTIME_HEARTBEATS, 1);
 }
 
-/// Counts a task poll as a heartbeat of the async runtime. Does nothing until the periodic
-/// heartbeat task has called [`record_runtime_heartbeat`]. Once heartbeats have begun, the
-/// supervisor expects them to continue. Polls alone stop when the process is idle, so the
-/// supervisor would kill an idle process as hung.
+/// Counts a task poll as a runtime heartbeat, but only once the periodic heartbeat task has called
+/// [`record_runtime_heartbeat`]. Without that condition, a poll could arm the supervisor's watchdog
+/// too early. The watchdog would then kill the process for being idle.
 pub(crate) fn record_task_poll() {
     if WORKER_BUFFER
         .get()

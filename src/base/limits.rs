@@ -27,9 +27,9 @@ pub use repair::*;
 pub use store::*;
 pub use tasks::*;
 
-/// The number of partitions into which keys are hashed. With 256, a key's partition is the top byte
-/// of its hash. That is enough for an even spread (about 28 each on nine nodes), yet a scan of all
-/// partitions stays cheap.
+/// The number of partitions into which keys are hashed. A key's partition is the top byte of its
+/// hash. 256 partitions are enough to spread data evenly over the nodes, and few enough that a scan
+/// of all partitions is cheap.
 pub const PARTITIONS: usize = 256;
 
 /// The maximum size of a key, after percent-decoding. Every HTTP client can send a key of this size
@@ -55,8 +55,8 @@ pub const RANDOM_OP_IDS_MAX: usize = 16;
 /// How long an `Idempotency-Key` is stored: longer than any client's retry loop.
 pub const IDEMPOTENCY_KEY_TTL: Duration = Duration::from_secs(600);
 
-/// For this long after a node starts, no stored operation ID expires. The node can thus still
-/// recognise retries of requests from before its restart. Such retries end within this time.
+/// For this long after a node starts, no stored operation ID expires, so that the node can
+/// recognise retries of requests from before its restart. Those retries end within this time.
 pub const OP_ID_GRACE: Duration = Duration::from_secs(30);
 
 /// How long a request may take once it is admitted. A random operation ID (see `RANDOM_OP_IDS_MAX`)

@@ -1,7 +1,8 @@
-//! Shortens an error message so that it can be quoted in another message. Error messages have the
-//! form `CAUSE; OUTCOME; ADVICE`. Both functions remove the outcome "nothing was changed", because
-//! it can be true of the step that failed but false of the whole operation. The results are for
+//! Shortens an error message so that it can be quoted in another message. The results are for
 //! display only.
+//!
+//! Error messages have the form `CAUSE; OUTCOME; ADVICE`. A quote must not include the outcome
+//! "nothing was changed", which can be true of the failed step but false of the whole operation.
 
 use std::fmt::Display;
 

@@ -357,7 +357,7 @@ pub fn track_vital<T: 'static>(
     })
 }
 
-/// The message of a panic, if its payload is text.
+/// The message of a panic, or a placeholder if the panic's payload is not text.
 pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     if let Some(text) = panic.downcast_ref::<&str>() {
         (*text).to_owned()

@@ -1,5 +1,6 @@
-//! Provides the time. This is the only module that reads a clock. Each clock has its own type, so
-//! that readings of different clocks cannot be mixed up.
+//! Provides the time. Use this module instead of the standard library's clocks, which clippy
+//! forbids elsewhere. Each clock has its own type, so that readings of different clocks cannot be
+//! mixed up.
 //!
 //! The wall clock can jump. It is used to timestamp events, to expire values, and to order
 //! concurrent writes under last-write-wins. Timeouts and leases use the monotonic clocks.
@@ -63,7 +64,8 @@ pub fn rfc3339(wall_ms: u64) -> String {
     PRINTER.datetime_to_string(&EPOCH.saturating_add(Duration::from_millis(wall_ms))) + "Z"
 }
 
-/// Parses a timestamp in the format of [`rfc3339`], and returns milliseconds since 1970. `None` for
+/// Parses a UTC timestamp in the format of [`rfc3339`], and returns milliseconds since 1970. The
+/// fraction may be missing or have another length, and `+00:00` may replace `Z`. Returns `None` for
 /// any other text.
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let utc_text = text

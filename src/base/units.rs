@@ -47,8 +47,8 @@ pub fn plural(number: impl Borrow<u64>, singular: &str, plural_form: &str) -> St
     )
 }
 
-/// Formats a duration in the largest unit that fits, rounded down, such as `40 s`, `2 min`, `3 h`,
-/// `5 days`.
+/// Formats a duration in one unit, rounded down, such as `40 s`, `2 min`, `3 h` or `5 days`. Days
+/// are used from 48 hours on.
 pub fn duration(seconds: impl Borrow<u64>) -> String {
     match *seconds.borrow() {
         seconds @ 0..60 => format!("{seconds} s"),
@@ -67,7 +67,8 @@ pub fn latency(micros: impl Borrow<u64>) -> String {
     }
 }
 
-/// Formats a duration in the two largest units that fit: `40 s`, `2 min 5 s`, `5 days 3 h`.
+/// Formats a duration in up to two units: `40 s`, `2 min 5 s`, `5 days 3 h`. Days are used from 48
+/// hours on.
 pub fn two_unit_duration(ms: u64) -> String {
     let seconds = ms / 1000;
     let minutes = ms / 60_000;

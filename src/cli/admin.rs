@@ -349,7 +349,8 @@ async fn print_sign_in_link(
 /// Runs `ringfort claim-code`.
 ///
 /// # Errors
-/// Fails if the request fails. Fails with [`Exit::NoInput`] if the cluster already has a user.
+/// Fails if the request fails. Without `as_json`, also fails with [`Exit::NoInput`] if the cluster
+/// already has a user.
 pub async fn print_claim_code(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/claim-code").await?;
     if as_json {

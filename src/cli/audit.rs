@@ -1,6 +1,6 @@
 //! `ringfort audit`: lists who changed what. The audit log is a hash chain: each entry contains the
-//! hash of the previous entry. The command verifies every hash itself, so it need not trust the
-//! node that stores the entries.
+//! hash of the previous entry. The command verifies the hashes itself, and does not rely on the
+//! node to do so.
 
 use std::time::Duration;
 

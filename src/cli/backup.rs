@@ -55,11 +55,11 @@ pub struct RestoreArguments {
     /// The backup file; `-` reads standard input
     #[arg(required_unless_present = "at")]
     pub file: Option<PathBuf>,
-    /// Restore the state of this time from the automatic backups: a time with its zone, how long
-    /// ago such as 10m, or `now`
+    /// Restore to this point in time from the automatic backups: a timestamp with its time zone, a
+    /// duration before now such as 10m, or `now`
     #[arg(long, value_name = "TIME", conflicts_with_all = ["file", "s3", "listed"])]
     pub at: Option<String>,
-    /// With --at, only print the moment that was found and what it would replace
+    /// With --at, only print the restore point that was found and the buckets that it would replace
     #[arg(long, requires = "at", conflicts_with = "file")]
     pub dry_run: bool,
     /// With --at, use only the backups in this place: machines or s3
@@ -77,8 +77,8 @@ pub struct RestoreArguments {
     /// `ringfort backups`
     #[arg(long, conflicts_with = "s3")]
     pub listed: bool,
-    /// Restore only this bucket; may be repeated with --at [default: everything, into a new
-    /// cluster]
+    /// Restore only this bucket; with --at, this option may be repeated [default: everything, into
+    /// a new cluster]
     #[arg(long, value_name = "NAME")]
     pub bucket: Vec<String>,
     /// If the bucket exists, replace its content with that of the backup
@@ -220,7 +220,8 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
         ..
     } = client.get("/v1/backups").await?;
     let s3_backups = client.get::<S3Backups>("/v1/s3-backups").await;
-    // This needs the same scope as the list of S3, whose error is reported.
+    // An error here is ignored. The S3 request above needs the same access scope, so its error
+    // already reports a missing permission.
     let restorable = client.get::<RestorableSpans>(restore_points::PATH).await;
     let spans = restorable.map_or_default(|restorable| restorable.spans);
     if let Ok(S3Backups {

@@ -241,10 +241,11 @@ async fn fetch(arguments: &FetchArguments, global: &GlobalOptions) -> CommandRes
     }
 }
 
-/// Returns only the certificates whose fingerprints the user gave. During a CA replacement, the
-/// node sends both the old and the new CA certificate. The connection may have been verified only
-/// against the old CA, whose key may have been stolen. So the new certificate needs its own
-/// fingerprint.
+/// Returns only the certificates whose fingerprints the user gave.
+///
+/// During a CA replacement, the node sends the old and the new CA certificate. The new one needs
+/// its own fingerprint, because a connection that was verified against the old CA proves nothing if
+/// the old CA's key was stolen.
 fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<String, Failure> {
     let certificates: Vec<&str> = received_pem
         .split_inclusive("-----END CERTIFICATE-----\n")

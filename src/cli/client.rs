@@ -529,7 +529,8 @@ impl NodeResponse {
             .map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
     }
 
-    /// Reads the whole body of a successful response.
+    /// Reads the whole body of a successful response. Status 300 (Multiple Choices) also counts as
+    /// success.
     ///
     /// # Errors
     /// Turns an error response into a failure with the matching exit status.

@@ -116,8 +116,8 @@ pub struct RemoveArguments {
 pub struct ReplaceArguments {
     /// The machine to replace, by number or name
     old: String,
-    /// The replacement, which must have joined and must store no data yet. If omitted, the machine
-    /// that this command connects to is used, provided that it stores no data. Otherwise the
+    /// The replacement, which must have joined and must store no data yet. The default is the
+    /// machine that this command connects to. If that default machine already stores data, the
     /// command only prints a join command for a new machine
     new: Option<String>,
     /// How long the printed join command is valid, such as 24h; at most 7d

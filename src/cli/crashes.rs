@@ -45,8 +45,8 @@ pub struct ListArguments {
     /// End time, in the same formats as --since; a date includes that whole day
     #[arg(long)]
     until: Option<String>,
-    /// Only reports that match this regular expression; it is applied to each line of the kind,
-    /// reason, backtrace and log
+    /// Only reports whose kind, reason, backtrace or log has a line that matches this regular
+    /// expression
     #[arg(long, value_name = "RE")]
     grep: Option<String>,
     /// Only reports that contain this text, ignoring case

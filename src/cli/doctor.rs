@@ -34,7 +34,8 @@ pub struct DoctorArguments {
 ///
 /// # Errors
 /// Fails with [`Exit::CheckFailed`] if a check failed, or with [`Exit::CheckWarned`] if a check
-/// produced a warning. Any other status means that the checks could not run.
+/// produced a warning. Any other status means that the checks could not run. With `--accept-loss`,
+/// the status instead shows whether the repair succeeded.
 pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> CommandResult {
     let config = arguments.place.load_config_for_writing()?;
     let data_dir = config.data_dir();

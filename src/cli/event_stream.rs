@@ -68,10 +68,10 @@ impl EventStream {
         })
     }
 
-    /// Returns the next event with JSON data, or `None` at the end of the stream.
+    /// Returns the next event that has data, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// Fails if the connection breaks, or if the response is not an event stream.
+    /// Fails if the connection breaks, if a line is too long, or if an event's data is not JSON.
     pub async fn next(&mut self) -> Result<Option<Event>, Failure> {
         while let Some(line) = self.read_line().await? {
             if let Some(id) = line.strip_prefix("id: ") {

@@ -1,7 +1,8 @@
-//! `ringfort hub` manages the cluster's contact with the hub, a server that the cluster's vendor
-//! runs. The vendor calls each customer's cluster a site. A site contacts the hub regularly; each
-//! contact is a check-in. In its response, the hub can request a support bundle (an archive of
-//! diagnostics), and can offer new releases and app versions.
+//! `ringfort hub` manages the cluster's contact with the hub, a server that the software vendor
+//! runs. The hub knows each customer's cluster as a *site*.
+//!
+//! A site checks in with the hub regularly. The hub's response can request a support bundle of
+//! diagnostics, and can offer new releases and app versions.
 
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
@@ -117,9 +118,9 @@ async fn fetch_and_print_offer(
     client: &Client,
     kind: OfferKind,
 ) -> Result<OfferCondition, Failure> {
-    // Report a failed check-in only if the node knows of no offer, because the cause may be
-    // unrelated to offers, such as a failure to email the status summary. Continuing with a stale
-    // offer is safe, because the node confirms the offer with the vendor before it installs.
+    // A failed check-in is ignored if the node already knows of an offer. The failure may be
+    // unrelated to offers, such as an unsent status email. A stale offer is harmless, because the
+    // node confirms it with the vendor before installing.
     let check_in_result = check_in(client).await;
     let view: HubView = client.get("/v1/hub").await?;
     let Some(offer) = view.offer(kind) else {

@@ -185,8 +185,8 @@ pub async fn install(options: &InstallArguments, global_options: &GlobalOptions)
         output::note("starting Ringfort ...");
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
             let service_log = service_log_tail();
-            // If the join token is gone but the join time is unchanged, the node has failed to join
-            // the new cluster and is still in its old one. Restore its previous configuration.
+            // The node deletes the join token after it joins, and also when it abandons a failed
+            // join. An unchanged join time means that it is still in its old cluster.
             let join_token_was_deleted =
                 options.join.is_some() && !data_dir.join(config::JOIN_TOKEN_FILE).exists();
             if join_token_was_deleted && data::cluster_join_time(data_dir) == previous_join_time {
@@ -488,9 +488,10 @@ fn run_program(program: &str, args: &[&str]) -> Result<(), Failure> {
     ))
 }
 
-/// Returns the service's last log lines, which explain why it exited. The lines are selected by
-/// syslog identifier. Selecting by unit would return systemd's own messages about the exit.
+/// Returns why the service exited: the reason that it logged, or else its last log lines.
 fn service_log_tail() -> String {
+    // Select by syslog identifier. Selecting by unit would return systemd's own messages about the
+    // exit.
     let args = [
         "--identifier",
         "ringfort",

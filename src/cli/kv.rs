@@ -67,8 +67,7 @@ pub enum KvCommand {
         bucket: String,
         /// The value; if it is missing or `-`, it is read from standard input
         value: Option<String>,
-        /// The prefix of the new key; keys with the same prefix form one topic (a time-ordered
-        /// sequence of values)
+        /// The prefix of the new key; the values with the same prefix form one time-ordered topic
         #[arg(long, default_value = "")]
         prefix: String,
         /// The value's content type [default: application/json if the value is JSON, else
@@ -110,9 +109,9 @@ pub(crate) fn parse_etag(etag: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Returns `explicit_type` if it is set. Otherwise returns the JSON content type for a JSON value,
-/// and the binary content type for any other value. Clients need the content type to decode the
-/// value.
+/// Returns the content type to store with `value`, which clients need to decode it. Without an
+/// `explicit_type`, JSON that every common parser accepts is labelled as JSON, and anything else as
+/// binary.
 fn content_type_of<'t>(value: &[u8], explicit_type: Option<&'t str>) -> &'t str {
     let is_json = || {
         embed::JsonPortability::classify(value)

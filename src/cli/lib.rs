@@ -104,8 +104,8 @@ pub struct GlobalOptions {
     /// The address of a machine, such as `https://host.example:7480`
     #[arg(long, global = true, value_name = "URL")]
     pub url: Option<String>,
-    /// A file with the token in its first line; `-` reads standard input, and `credential:NAME`
-    /// reads a systemd credential
+    /// A file with the access token in its first line; `-` reads standard input, and
+    /// `credential:NAME` reads a systemd credential
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// A file with the cluster's CA certificate, as `ringfort ca` prints it
@@ -391,7 +391,7 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<backup::BackupsCommand>,
     },
-    /// Restore a backup or the state of a time, in whole or in part
+    /// Restore a backup or a point in time, in whole or in part
     Restore(backup::RestoreArguments),
     /// Put a restored cluster into production, and enable its outbound calls
     Promote,
@@ -410,7 +410,7 @@ pub enum Command {
     /// Which devices are online, and at which machine
     #[command(subcommand)]
     Presence(presence::PresenceCommand),
-    /// Manage registers: sets of named locks with saved state, each held by one program at a time
+    /// Manage registers: sets of named locks, each with saved state and one holder at a time
     #[command(subcommand)]
     Register(register::RegisterCommand),
     /// Print a cached result; on a miss, compute it with a command

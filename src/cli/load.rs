@@ -44,8 +44,8 @@ const LOAD_CONNECTIONS_MAX: usize = 60_000;
 /// the number has at most twelve digits, so keys stay short.
 const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 
-/// Every written value is a slice of one buffer of random text, the value pool. The pool is this
-/// many bytes longer than a value, so that slices can start at many offsets and the values differ.
+/// Each written value is a slice of the value pool, a buffer of random text. The pool is this many
+/// bytes longer than one value, so that slices at different offsets give different values.
 const POOL_EXTRA_BYTES: usize = 64 * 1024;
 /// How often the progress bar is updated.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -81,8 +81,8 @@ pub struct LoadArguments {
     /// Write a value for every device before the run
     #[arg(long)]
     fill: bool,
-    /// Give each device its own token, by creating a temporary fleet (a group of devices); needs
-    /// --url and a token with the admin scope
+    /// Give each device its own token, by creating a temporary fleet; needs --url and a token with
+    /// the admin scope
     #[arg(long)]
     fleet: bool,
     /// Open a new connection for each request; over HTTPS, each has a full TLS handshake
@@ -196,9 +196,9 @@ impl LoadArguments {
 /// Runs `ringfort load`.
 ///
 /// # Errors
-/// Fails if the node cannot be reached before the run. Also fails if any request failed or was
-/// missed (scheduled but never sent). The exit status is 3 if more than one request in a thousand
-/// failed or was missed, and 4 for a smaller share.
+/// Fails if the node cannot be reached before the run. After the run, the exit status is 3 if more
+/// than one request in a thousand failed or was never sent, and 4 for a smaller, nonzero share. If
+/// all requests succeeded, it is 3 if a `--waiting` device was never served.
 pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> CommandResult {
     arguments.check_limits(client.target())?;
     let schedule_options = arguments.schedule_options()?;

@@ -133,9 +133,8 @@ fn print_line(line: &LineView, as_json: bool) {
 fn warn_of_unresponsive_node(node: &SilentView) {
     let name = text::escape_single_line(&node.name);
     let reason = text::escape_single_line(&node.reason);
-    // Each node keeps its last log lines in a flight recorder, called a black box in the message
-    // and the field names. If another node holds a copy of the unresponsive node's recorder, the
-    // lines come from that copy.
+    // A node's black box is a flight recorder of its last log lines. If another node holds a copy
+    // of the unresponsive node's black box, the printed lines come from that copy.
     let fallback_text = match &node.from_box_on_name {
         Some(copy_holder_name) => {
             let last_line_time = format_field(&node.box_until);

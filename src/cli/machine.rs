@@ -101,9 +101,8 @@ pub async fn restart(client: &Client, machine: &str) -> CommandResult {
     ))
 }
 
-/// Whether the restart is complete. The machine must be up, and its process must have started after
-/// the restart request. The machine must also serve clients, unless `ringfort drain` has taken it
-/// out of service. Returns `None` if the machine's state cannot be read.
+/// Whether the machine is up with a process that started after the restart request, and either
+/// serves clients or is drained. Returns `None` if the machine's state cannot be read.
 async fn has_restarted(
     client: &Client,
     member_path: &str,

@@ -23,17 +23,17 @@ use ringfort_base::file::Privacy;
 use ringfort_base::{codec, rng, user_file};
 use ringfort_proto::hub;
 
-/// The options for bundling an app. `--sources-content=false` omits the app's source code from the
-/// source map. `--charset=utf8` leaves non-ASCII characters unescaped. To redact diagnostic
-/// reports, Ringfort searches the bundled code for the app's string literals, and it would miss an
-/// escaped literal.
+/// The options for bundling an app.
 const ESBUILD_OPTIONS: [&str; 10] = [
     "--bundle",
     "--format=esm",
     "--target=es2023",
     "--conditions=worker,module",
+    // Leave non-ASCII characters unescaped. Ringfort redacts diagnostic reports by searching the
+    // bundled code for the app's string literals, and would miss an escaped literal.
     "--charset=utf8",
     "--sourcemap=inline",
+    // Omit the app's source code from the source map.
     "--sources-content=false",
     "--loader:.html=text",
     "--loader:.svg=text",

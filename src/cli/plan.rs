@@ -1,6 +1,6 @@
 //! `ringfort plan` shows, creates, starts or cancels a plan. A plan is a proposed reassignment of
-//! data partitions to machines, for example after a machine joins or leaves. A new plan is pending
-//! (staged). Committing the plan starts the reassignment.
+//! data partitions to machines, for example after a machine joins or leaves. A plan is first
+//! staged, and stays pending until it is committed, which starts the reassignment.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -18,8 +18,8 @@ use ringfort_proto::control::members::LayoutCommit;
 pub enum PlanCommand {
     /// Show the pending plan, and what it would change
     Show,
-    /// Create a pending plan that spreads the data over all machines, even if the cluster has only
-    /// two
+    /// Create a pending plan that spreads the data over all machines; unlike an automatic plan, it
+    /// also uses both machines of a two-machine cluster
     Stage,
     /// Start the plan with this number
     Commit {

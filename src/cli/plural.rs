@@ -30,8 +30,8 @@ pub(crate) fn rewrite_arguments(root: &Command, mut argv: Vec<OsString>) -> Vec<
 /// Returns the index of `server` if the command line is `app server VERB`, where `VERB` is a verb
 /// of `app servers`, such as `ls`.
 ///
-/// Returns `None` for `app server NAME URL` and `app server NAME --remove`, even if `NAME` is a
-/// verb such as `ls`. Those are valid uses of the separate command `app server`.
+/// `app server NAME URL` and `app server NAME --remove` are a separate command. They yield `None`,
+/// even if `NAME` is spelled like a verb.
 fn find_singular_server(root: &Command, argv: &[OsString]) -> Option<usize> {
     let (index, _) = next_operand(root, argv, 1).filter(|(_, noun)| *noun == "app")?;
     let (index, _) = next_operand(root, argv, index + 1).filter(|(_, noun)| *noun == "server")?;

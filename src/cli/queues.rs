@@ -1,7 +1,8 @@
 //! `ringfort queue` enqueues, lists, retries and removes jobs. `ringfort queue work` runs a command
-//! for each job. Jobs that were enqueued with the same `--group` run in order. A job is dead once
-//! it has failed permanently or has expired; all other jobs are live. A dead job runs again only
-//! after `ringfort queue retry`.
+//! for each job. Jobs that were enqueued with the same `--group` run in order.
+//!
+//! A job is *dead* once it has failed permanently or expired, and *live* until then. A dead job
+//! runs again only after `ringfort queue retry`.
 
 mod manage;
 mod work;

@@ -1,6 +1,6 @@
-//! `ringfort register` inspects and repairs registers: buckets of named locks. A lock is named by
-//! its id, and the help texts say "id" for the lock itself. One client program at a time holds a
-//! lock, and only that holder may save application state under the lock.
+//! `ringfort register` inspects and repairs registers: buckets of named locks. The help texts call
+//! a lock an "id", after its name. One client program at a time holds a lock, and only the holder
+//! may save application state under it.
 //!
 //! If a former holder tries to save state, the lock's current state stays unchanged. The submitted
 //! data is stored separately as a "refused state", which an operator can restore or discard.
@@ -49,7 +49,7 @@ pub enum RegisterCommand {
         name: String,
         /// Only the refused states of this id
         id: Option<String>,
-        /// Print the refused state that has this name
+        /// Print the refused state with this name, as listed in the KEPT column
         kept: Option<String>,
     },
     /// Make a refused state the current state, and free the id

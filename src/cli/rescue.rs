@@ -1,7 +1,8 @@
-//! `ringfort rescue` explains why a node does not start, and what to do. The command requests a
-//! report from the node's control socket, a local Unix socket. After repeated failed starts, a
-//! minimal rescue process serves that socket in place of the node. If nothing responds, the command
-//! builds the report from the data directory. No network is needed.
+//! `ringfort rescue` explains why a node does not start, and what to do. It needs no network.
+//!
+//! The command requests a report through the node's local control socket. After repeated failed
+//! starts, a minimal rescue process answers there in place of the node. If nothing answers, the
+//! command builds the report from the data directory.
 
 use clap::Args;
 use hyper::Method;

@@ -161,9 +161,8 @@ pub(crate) fn parse_host_and_port(text: &str) -> Result<String, &'static str> {
         .ok_or("write HOST:PORT, such as erp.example:443")
 }
 
-/// Adds `servers` to the setting `may_call`, without removing existing entries. `ringfort install`
-/// calls this on a new machine. That machine may have joined a cluster whose outbound calls depend
-/// on the existing entries.
+/// Adds `servers` to the setting `may_call`, for `ringfort install`. The existing entries are kept,
+/// because the new machine may have joined a cluster that depends on them.
 pub(crate) async fn add_to_may_call(client: &Client, servers: &[String]) -> CommandResult {
     if servers.is_empty() {
         return Ok(());

@@ -1,6 +1,6 @@
-//! `ringfort shared` prints two tables about the state that all nodes share. The first lists the
-//! ways in which state is replicated (`kinds`), such as gossip or quorum writes, with the cost of
-//! one change. The second lists the parts of the state (`pieces`), and how each is replicated.
+//! `ringfort shared` prints two tables about the state that all nodes share. `kinds` lists the
+//! replication methods, such as gossip or quorum writes, with the cost of one change. `pieces`
+//! lists the parts of the state, with the method that each uses.
 
 use hyper::Method;
 

@@ -1,6 +1,6 @@
 //! `ringfort sink` manages sinks. A sink delivers every change in its buckets to another system,
-//! the receiver. Each change is delivered as one event. A parked event is a dead letter: it is not
-//! sent until the user retries it.
+//! the receiver. Each change is delivered as one event. An event that the receiver rejects or the
+//! user sets aside is *parked*: like a dead letter, it is not sent until the user retries it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -144,8 +144,8 @@ struct SinkOptions {
     /// else a newly generated secret]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// A file with a token, or the whole Authorization value, in its first line [default: keep the
-    /// stored value, unless the receiver's server changes]
+    /// A file whose first line is a bearer token, or the whole Authorization header value, for the
+    /// receiver's URL [default: keep the stored value, unless the receiver's server changes]
     #[arg(long, value_name = "FILE")]
     authorization_file: Option<PathBuf>,
     /// Remove the stored Authorization value
@@ -373,10 +373,13 @@ async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected,
     Ok(total_counts)
 }
 
-/// Prints how many events a request affected, followed by `action_text`. Fails if a selected event
-/// is no longer in the change log. `id_count` is the number of event ids in the request, or 0 if it
-/// named none. The function also fails if one of those ids matched no event. That error names
-/// `required_state`, such as "parked", as the state in which the event was expected.
+/// Prints how many events a request affected, followed by `action_text`.
+///
+/// `id_count` is the number of event ids that the request named, if any. `required_state` is the
+/// state that those events had to be in, such as "parked".
+///
+/// Fails if a selected event is no longer in the change log, or if an id matched no event in that
+/// state.
 fn report_affected(
     affected_counts: Affected,
     (id_count, required_state): (usize, &str),

@@ -107,8 +107,8 @@ struct SourceOptions {
     /// [default: 10]
     #[arg(long, value_name = "PERCENT")]
     max_removed: Option<u32>,
-    /// A file with the token, or the whole Authorization value, in its first line [default: keep
-    /// the stored secret]
+    /// A file whose first line is a bearer token, or the whole Authorization header value, for the
+    /// source's URL [default: keep the stored secret]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// Remove the stored secret

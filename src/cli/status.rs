@@ -137,9 +137,8 @@ fn print_verdict(verdict: &Verdict) {
         ));
     }
 
-    // An entry of `verdict.causes` is either a fault or a change in a request rate
-    // (`Impact::Changed`). If there is a fault, hide the rate changes, because a reader would
-    // assume that they caused the fault.
+    // If any cause is a fault, hide the causes that are only a change in a request rate
+    // (`Impact::Changed`). A reader would otherwise blame them for the fault.
     let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
     let causes = verdict
         .causes
@@ -177,9 +176,9 @@ fn print_alarm(alarm: &AlarmDocument, machine_name: Option<&str>, verbose: bool)
     output::line(format_args!("  {}", alarm.to_do));
 }
 
-/// Builds the table of machines. `responder` is the machine that answered the request. Only its own
-/// uptime is known. For every other machine, the table shows how long ago the responder noticed
-/// that machine's current state.
+/// Builds the table of machines. `responder` is the machine that answered the request. Its row
+/// shows its uptime. The other rows show how long ago the responder noticed each machine's current
+/// state, because their uptimes are unknown.
 fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
     let headings = [
         "MACHINE",

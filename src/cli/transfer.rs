@@ -42,7 +42,8 @@ pub mod source;
 const CHUNK_BYTES: usize = 64 * 1024;
 /// How many chunks are read ahead of the network.
 const READ_AHEAD_CHUNKS: usize = 4;
-/// The maximum number of row errors to print. The file of rejected rows lists all of them.
+/// The maximum number of row errors to print. The file of rejected rows, if there is one, lists all
+/// of them.
 const ERRORS_SHOWN_MAX: usize = 10;
 const NDJSON_CONTENT_TYPE: &str = "application/x-ndjson";
 /// The extensions of the file formats that an export cannot write, separated by spaces.
@@ -226,7 +227,7 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
     Ok(())
 }
 
-/// Sends a file and returns the node's report.
+/// Uploads `file` to the bucket's import endpoint, and returns the node's import report.
 pub async fn upload_for_import(
     client: &Client,
     arguments: &ImportArguments,

@@ -133,8 +133,8 @@ async fn send_action(client: &Client, action: &str) -> Result<Value, Failure> {
         .await
 }
 
-/// Requests a rollback. If a rollout was previewed but has not begun, the request only cancels that
-/// rollout, and this function prints a note about the cancellation.
+/// Requests a rollback. If a rollout has been previewed in the console but has not begun, the
+/// request only cancels it, and a note tells the user so.
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
     let UpdateView {
         update: rollout,
@@ -277,8 +277,7 @@ async fn poll_rollout(client: &Client, mut update_status: Value) -> Result<Value
     Ok(update_status)
 }
 
-/// Returns the names of the machines that a rollback still waits for. Returns `None` unless the
-/// rollout is a rollback and all those machines are down.
+/// If `rollout` is a rollback that waits only for machines that are down, returns their names.
 async fn down_machines_awaiting_rollback(client: &Client, rollout: &RolloutView) -> Option<String> {
     if !rollout.is_rollback {
         return None;

@@ -27,8 +27,8 @@ pub enum AdvertisedAddresses {
 
 impl AdvertisedAddresses {
     /// Returns the addresses as `host:port`. The list is empty if this machine currently has no
-    /// address that other nodes could use. The machine's addresses in `floating_ips` can move to
-    /// any other node, so they are returned only as a last resort.
+    /// address that other nodes could use. Ordinary addresses are preferred to `floating_ips`,
+    /// which can move to another node.
     pub fn addresses(&self, floating_ips: &[IpAddr]) -> Vec<String> {
         match self {
             Self::Fixed(addresses) => addresses.clone(),
@@ -59,9 +59,9 @@ pub struct NodeDeclaration {
     /// The node's weight, which determines its share of the partitions. `None` leaves the stored
     /// weight unchanged.
     pub weight: Option<u32>,
-    /// Whether a new layout (assignment of partitions to nodes) takes effect without an operator's
-    /// approval. The setting is cluster-wide, and a node proposes it once per start. If nodes
-    /// disagree, the last one to start wins.
+    /// Whether a new assignment of partitions to nodes takes effect without an operator's approval.
+    /// The setting is cluster-wide. Each node proposes it once per start, so the last node to start
+    /// decides. `None` means that there is nothing to propose.
     pub layout_commit: Option<LayoutCommit>,
 }
 
@@ -124,10 +124,12 @@ impl Membership {
         result
     }
 
-    /// Sends this node's addresses directly to all members, if the control state does not have its
-    /// announcement yet. The announcement cannot commit if both this node and the Raft leader have
-    /// new addresses, because neither can reach the other. A member whose address is unchanged can
-    /// then tell each of them the other's address.
+    /// Sends this node's addresses directly to all members, if its announcement is not committed
+    /// yet.
+    ///
+    /// If this node and the Raft leader both have new addresses, neither can reach the other, so
+    /// the announcement cannot commit. A member whose address is unchanged can then tell each of
+    /// them the other's address.
     fn broadcast_addresses(&self, declaration: &NodeDeclaration) {
         let is_pending = self
             .pending_changes(declaration)
@@ -149,9 +151,11 @@ impl Membership {
     }
 
     /// Sends this node's addresses to one-way peers, which accept connections from this node but
-    /// never connect back. Such a peer has a wrong address for this node, perhaps one that a
-    /// temporary clone of this node announced. Raft may never deliver the correct address, because
-    /// it needs the very connections that the peer cannot open.
+    /// never connect back.
+    ///
+    /// Such a peer may have a wrong address for this node, for example one that a clone of this
+    /// node announced. Raft may never correct it, because Raft needs the connections that the peer
+    /// cannot open.
     fn notify_one_way_peers(&self, declaration: &NodeDeclaration) {
         let notice = Notice::AnnounceAddresses {
             addresses: declaration.addresses.clone(),
@@ -207,8 +211,8 @@ impl Membership {
         let release = release::own().to_owned();
         let url = self.addresses.display_url().or_else(|| member.url.clone());
 
-        // Release 0.5.0 stored an all-digit host name. The control state refuses such a name, and
-        // with it the whole announcement.
+        // Never announce an all-digit name, which release 0.5.0 may have taken from the host name.
+        // The control state would refuse the whole announcement.
         let is_number = identity.name.bytes().all(|byte| byte.is_ascii_digit());
         let name = (member.name != identity.name && !is_number).then(|| identity.name.clone());
         let announcement = Announcement {

@@ -16,10 +16,11 @@
 //! - Even an unverified node answers a peer that requests its last seen positions. Nodes that start
 //!   together therefore do not wait for each other.
 //! - A loss is recorded on disk until the refill ends, so a killed node resumes the refill.
-//! - A refill has three steps, in this order. First, the node durably clears its list of the
-//!   partitions that it has merged from other owners. Second, it reports the loss, and waits until
-//!   the layout (the replicated assignment of partitions to nodes) records the loss. Third, it
-//!   merges the partitions. It serves again once all of them are durably merged.
+//! - A refill takes these steps in order:
+//!   1. The node durably clears its record of which partitions it has already copied.
+//!   2. It reports the loss, and waits until the layout records it. The layout is the replicated
+//!      assignment of partitions to nodes.
+//!   3. It copies the partitions, and serves again once all of them are durable.
 //! - After a refill, the journal gets a new id before the node reports its position again.
 
 use std::sync::Arc;
@@ -53,8 +54,8 @@ use tokio::sync::Notify;
 mod checker;
 
 /// How long a starting node waits for all peers to send the positions that they last saw from it.
-/// After that, a majority of the peers suffices. This timeout exceeds the longest delay between
-/// reconnection attempts.
+/// After that, it needs only enough peers to form a majority together with itself. This timeout
+/// exceeds the longest delay between reconnection attempts.
 const ALL_PEERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between checks while a journal is unverified or being refilled.
 const ACTIVE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -62,13 +63,13 @@ const ACTIVE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// small file, and no request waits for it.
 ///
 /// A crash loses the positions received since the last save. That rarely matters, because every
-/// node records them. A peer's loss of such recent writes goes unnoticed only if all other nodes
-/// lose their unsaved positions too.
+/// node records them. A peer's lost writes go unnoticed only if all other nodes lose those
+/// positions too.
 const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The positions of both journals when this process started. If an earlier run ended before it had
-/// verified a journal, this holds that earlier run's start position, which still has to be
-/// verified.
+/// The journal positions to verify against the peers: normally those at the start of this process.
+/// If an earlier run ended with a journal still unverified, that run's start position is used
+/// instead.
 #[derive(Debug, Clone, Copy)]
 pub struct StartPositions {
     /// The incarnation number of this run, which increases with each start of the process.
@@ -121,8 +122,8 @@ pub struct Durability {
     wakeup: Notify,
     /// The refill's progress at the last check, as `(refilled partitions, total partitions)`.
     refill_progress: Mutex<(usize, usize)>,
-    /// Before a refill copies any partition, it prunes (drops) the keys that this node does not
-    /// own. This is the layout version under which pruning last finished.
+    /// The layout version under which a refill last finished pruning. A refill prunes the keys that
+    /// this node does not own before it copies any partition.
     pruned_layout_version: Mutex<Option<u64>>,
 }
 
@@ -212,9 +213,9 @@ impl Durability {
         let last_data_group = self.store.journal().durable_group();
         let last_control_group = self.control.raft.durable_journal_group();
 
-        // Omit a journal's position while a loss is recorded for it. The refill ends shortly before
-        // the journal gets its new id. A position reported in between would carry the old id, and
-        // peers would take it for another loss.
+        // Omit a journal's position while a loss is recorded for it. A recovered journal keeps its
+        // old id until that record is cleared, and peers would take a position with the old id for
+        // another loss.
         let (data_journal, control_journal) = self.cluster.durability.read(|saved| {
             (
                 saved.loss.is_none().then_some(saved.data_journal),
@@ -256,9 +257,9 @@ impl Durability {
         )
     }
 
-    /// Handles a peer's notice that this node may have lost writes. The notice comes from a peer
-    /// that was unreachable during the startup check. `last_seen` holds the positions that the peer
-    /// recorded for this node. Writes were lost if those are ahead of this node's start positions.
+    /// Handles a notice of possibly lost writes from a peer that was unreachable during the startup
+    /// check. If `last_seen`, the peer's record of this node's positions, shows a gap in a journal,
+    /// that journal's check is reopened.
     pub fn handle_loss_notice(&self, peer: NodeId, last_seen: RecordedPositions) {
         let at_start = *self.start_positions.lock();
         let (data_journal, control_journal) = self
@@ -382,8 +383,8 @@ impl Durability {
     }
 
     /// Returns the sources for a partial refill of a partition, or `None` if a complete refill is
-    /// possible. A refill is partial if too few replicas remain to guarantee that they hold every
-    /// acknowledged write.
+    /// possible. A refill is partial if the remaining replicas are too few to be sure of holding
+    /// every acknowledged write.
     pub(crate) fn partial_refill_sources(
         &self,
         view: &View,

@@ -14,8 +14,8 @@ use ringfort_proto::cluster::address::is_address;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The fallback port for a supplied address that has no port. Normally such an address gets the
-/// port of this node's first announced address.
+/// The port for a supplied address without one, if this node has no announced address to take the
+/// port from.
 const DEFAULT_PEER_PORT: u16 = 7400;
 
 /// The result of checking whether a cluster member answers at an address.

@@ -121,13 +121,11 @@ impl PullRate {
 #[derive(Default)]
 pub struct HandoffDriver {
     pulls: BTreeMap<PartitionId, PullTask>,
-    /// Partitions for which this node already has some data. When the owner list of such a
-    /// partition changes, the node pulls only the differences. A partition is in this set after any
-    /// finished pull, even one that was never reported to the Raft group.
+    /// Partitions for which this node may already have data, so that a pull fetches only the
+    /// differences. Any finished pull counts, even one that was never reported to the Raft group.
     held_partitions: BTreeSet<PartitionId>,
-    /// The inputs of the last `update_pulls` if it found nothing to pull, and `None` otherwise:
-    /// `(Raft log index, is refilling, merged partitions)`. A node is refilling while it copies
-    /// lost data back from other owners.
+    /// `(Raft log index, is refilling, merged partitions)` at the last `update_pulls`, if that call
+    /// found nothing to pull. To refill is to copy lost data back from other owners.
     last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     limiter: Arc<PullLimiter>,
     /// The task that drops unowned keys before a refill.
@@ -138,18 +136,15 @@ pub struct HandoffDriver {
     /// `(layout version, number of unsynced owners)` at the last successful drop of unowned
     /// partitions. An owner is unsynced until it reports that it has pulled its partition.
     ///
-    /// A change of either value triggers another drop. The count matters because a partition can
-    /// switch to its new owners while one of them is still unsynced. That owner's report may make
-    /// more data droppable without changing the layout version.
+    /// A change of either value triggers another drop. The version alone would not suffice: a
+    /// report from an unsynced owner can make more data droppable without changing the version.
     last_drop_inputs: Option<(u64, usize)>,
-    /// The task that drops unowned partitions. On success it returns the inputs that it started
-    /// with, which become `last_drop_inputs`. A change of the inputs during the task thus triggers
-    /// another drop.
+    /// The task that drops unowned partitions. On success it returns the next `last_drop_inputs`.
+    /// These are the values from its start, so that a change while it runs triggers another drop.
     drop_task: Option<JoinHandle<Option<(u64, usize)>>>,
-    /// The layout version under which this node last switched to a new actor (its writer id in
-    /// version vectors). The node must switch before it drops keys: see `drop_moved_keys`. One
-    /// switch per version is enough, because the node writes to none of the dropped keys while that
-    /// version is in force.
+    /// The layout version under which this node last renewed its actor, its writer id in version
+    /// vectors. `drop_moved_keys` needs only one renewal per version, because the node writes to
+    /// none of the dropped keys while that version is in force.
     actor_renewal_version: Arc<Mutex<Option<u64>>>,
 }
 
@@ -167,9 +162,8 @@ pub struct Handoff {
     received_bytes: AtomicU64,
     pull_rate: Mutex<PullRate>,
     pub(crate) cleanup_failures: CleanupFailures,
-    /// Finished pulls that are not yet recorded on disk, as
-    /// `(partition, owner list version, highest purged tombstone timestamp)`. An owner list's
-    /// version is the layout version that introduced the list.
+    /// Finished pulls that are not yet recorded on disk. Each entry holds the partition, the layout
+    /// version that introduced its owner list, and the highest purged tombstone timestamp.
     unsaved_merges: Mutex<Vec<(PartitionId, u64, Option<Stamp>)>>,
 }
 
@@ -345,8 +339,9 @@ impl HandoffDriver {
         let local_node = handoff.cluster.identity.node;
         let is_refilling = handoff.durability.is_refilling();
 
-        // Skip the scan below if the last scan found nothing to pull and `last_idle_inputs` is
-        // unchanged. The scan's other inputs matter only while there is something to pull.
+        // Skip the scan below if the last scan found nothing to pull, and the inputs saved in
+        // `last_idle_inputs` have not changed. The scan's other inputs matter only while there is
+        // something to pull.
         if let Some((log_index, was_refilling, merged_versions)) = &self.last_idle_inputs
             && (*log_index, *was_refilling) == (view.index, is_refilling)
             && handoff
@@ -390,9 +385,8 @@ impl HandoffDriver {
             }
 
             let Some(sources) = needed_sources else {
-                // No pull is needed now, so remove the old pull, unless it has ended and the
-                // partition is still moving. In that case another layout change may require a new
-                // pull, which learns from the old one what is already fetched.
+                // No pull is needed now. Keep an ended pull while the partition is still moving:
+                // after another layout change, a new pull learns from it what was already fetched.
                 if assignment.next.is_none() || !has_ended {
                     self.pulls.remove(&partition);
                 }
@@ -484,7 +478,8 @@ impl HandoffDriver {
         }));
     }
 
-    /// Starts dropping the partitions that this node no longer owns.
+    /// Starts dropping the partitions that this node no longer owns, unless a drop is running or
+    /// any partition is still moving.
     async fn start_drop_task(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         if self
             .drop_task
@@ -593,9 +588,9 @@ async fn record_adopted_layout(handoff: &Handoff, view: &View) -> Result<(), Nod
 /// Drops the keys that this node no longer owns. Returns early if the layout version changes; a
 /// later tick starts over.
 ///
-/// Before the first removal in each layout version, the node switches to a new actor (writer id).
-/// An actor may write to a key only if it knows all of its earlier writes to that key. Removing the
-/// key erases that history, so the old actor must not write again.
+/// Before the first removal in each layout version, the node renews its actor, its writer id in
+/// version vectors. An actor may write to a key only if it knows all of its earlier writes to that
+/// key. Removing the key erases that history, so the old actor must not write again.
 async fn drop_moved_keys(
     handoff: &Arc<Handoff>,
     view: &Arc<View>,

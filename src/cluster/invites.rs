@@ -161,9 +161,9 @@ impl<'g> Invites<'g> {
         }
     }
 
-    /// Removes revoked invites, so that they no longer count against the limit on invites. A
-    /// failure is only logged, because [`Invites::check_not_revoked`] refuses revoked invites
-    /// anyway.
+    /// Removes the revoked invites that have not expired, so that they no longer count against the
+    /// limit on invites. A failure is not returned, because [`Invites::check_not_revoked`] refuses
+    /// revoked invites anyway.
     pub async fn remove_revoked(&self, caller: &Caller) {
         let state = self.raft_group.state();
         let now_ms = WallTime::now().as_millis();

@@ -290,15 +290,15 @@ fn join_instructions(token: &str, listeners: &[Listen], is_packaged: bool) -> (S
         )
     };
 
-    // Assume that the new machine is set up like this one. If the package is installed here,
-    // `ringfort` is on the new machine's path too; otherwise it is a downloaded file. If this node
-    // listens only on loopback (`listeners` is empty), all nodes presumably share one machine. They
-    // then start with `ringfort run` instead of being installed as services.
+    // Assume that the new machine is set up like this one. With the package installed, `ringfort`
+    // is on the path. Otherwise it is a downloaded file in the working directory.
     let install_command = if is_packaged {
         "ringfort install"
     } else {
         "./ringfort install"
     };
+    // `listeners` is empty if this node listens only on loopback. All nodes then presumably share
+    // one machine, so the new one is run directly instead of being installed as a service.
     let command = if listeners.is_empty() {
         "ringfort run"
     } else {

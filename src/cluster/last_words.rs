@@ -122,10 +122,11 @@ impl PeerExits {
         );
     }
 
-    /// Records a crash report. Returns the crash's cause, and a description to follow the node's
-    /// name, such as "failed: …". If the report matches an earlier exit notice (see
-    /// `recorded_exit_for`), the description comes from that notice. Returns `None` if the report
-    /// matches an earlier report.
+    /// Records the exit that a crash report describes. Returns a description to follow the node's
+    /// name, such as "failed: …", and the crash's cause.
+    ///
+    /// If an exit notice already recorded this exit, returns that notice's description. If another
+    /// report already recorded it, returns `None`.
     pub fn record_crash_report(&self, report: &Report) -> Option<(String, CrashCause)> {
         let cause = report.summary().cause();
         let Report {
@@ -160,20 +161,18 @@ impl PeerExits {
         }
     }
 
-    /// Returns the stored record of the exit that `report` describes, if there is one. Matching
-    /// needs `report.since_ms`, the start time of the process that exited. That field is set only
-    /// if the process left no record of its own exit, so other reports never match.
-    ///
-    /// A record matches if it is newer than that start time. An exit notice has no timestamp from
-    /// the peer's clock, so durations are compared. The notice's age must be less than
-    /// `run_age_ms`, the time from the process's start to the report's creation. A late report
-    /// about a short-lived process may therefore fail to match its notice.
+    /// Returns the stored record of the exit that `report` describes: a record that is newer than
+    /// `report.since_ms`, the start time of the process that exited. Only a report about a process
+    /// that left no record of its own exit has that field, so other reports match nothing.
     fn recorded_exit_for(&self, report: &Report) -> Option<PeerExit> {
         let run_start_ms = report.since_ms?;
         let run_age_ms = report.id.created_ms().saturating_sub(run_start_ms);
 
         let is_same_run = |exit: &&PeerExit| match exit.reported_exit_ms {
             Some(exit_ms) => exit_ms > run_start_ms,
+            // An exit notice has no timestamp from the peer's clock, so compare ages instead.
+            // `run_age_ms` ends at the report's creation, so a report that arrives late may fail to
+            // match the notice of a short-lived process.
             None => exit.received_at.elapsed() < Duration::from_millis(run_age_ms),
         };
         self.last_exits

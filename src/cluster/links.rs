@@ -16,8 +16,8 @@ use ringfort_net::peer::{LaneState, LinkView};
 use ringfort_net::wire::Lane;
 use ringfort_proto::cluster::member::view::ConnectionState;
 
-/// Each lane reconnects separately after a break (interruption) of the link. Reconnects within this
-/// interval therefore count as one break.
+/// Reconnects within this interval count as one break, because each lane reconnects separately
+/// after the link breaks.
 const BREAK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The state of the links to the peers.

@@ -60,9 +60,8 @@ pub struct OwnerView {
     /// The reason why `holds` is null.
     #[serde(rename = "why")]
     pub read_error: Option<String>,
-    /// Whether the node that serves this response may hold a hint for this owner and key. A hint
-    /// records that the owner missed a write. Hints on disk are not searched: if the owner has any,
-    /// this is true.
+    /// Whether the responding node may hold a hint, a record that this owner missed a write to this
+    /// key. Also true if it has any hints for this owner on disk, because those are not searched.
     pub hint_pending: bool,
 }
 

@@ -95,8 +95,8 @@ pub struct MemberView {
     pub drain: Option<DrainView>,
     /// The load and disk usage that the node last reported; null if it never reported.
     pub figures: Option<FiguresView>,
-    /// Whether the node is the second of two members, and so owns no partitions until a third
-    /// machine joins. `reason` then explains the wait.
+    /// Whether the node owns no partitions because it is the second of two members and waits for a
+    /// third to join. `reason` then explains the wait.
     #[serde(skip)]
     pub awaits_third_node: bool,
     /// Whether the node is `down` only because it was just admitted and its first message has not
@@ -565,9 +565,9 @@ impl Gossiper {
         self.report_higher_incarnation(from);
     }
 
-    /// A node's incarnation number must rise with each start. Notifies the peer `node` if one of
-    /// its earlier runs had a higher number than its current run. The peer then restarts with a
-    /// higher number.
+    /// Notifies the peer `node` if one of its earlier runs had a higher incarnation number than its
+    /// current run. That number must rise with each start, so the peer then restarts with a higher
+    /// one.
     fn report_higher_incarnation(&self, node: NodeId) {
         let Membership {
             cluster, control, ..
@@ -626,9 +626,9 @@ impl Gossiper {
         self.update_links();
     }
 
-    /// Forgets the nodes that the control state (the metadata that Raft replicates) marks as
-    /// removed. A node that is missing from that state stays connected, because the local state may
-    /// be outdated and that node may have the updates.
+    /// Forgets the nodes that the replicated cluster state marks as removed. A node that the state
+    /// does not list at all stays connected: the local state may be outdated, and that node may be
+    /// able to update it.
     fn forget_removed_nodes(&mut self) {
         let state = self.membership.control.view().state.clone();
         for node in self.peers.peer_ids() {
@@ -696,9 +696,8 @@ impl Gossiper {
                 .for_level(view.state.level().max(FormatLevel::of_release(
                     view.state.oldest_possible_release(),
                 ))),
-            // Peers compare these digests of this node's state with their own. They come from the
-            // load report, which may be seconds old. `members_digest` changes most often, so it is
-            // recomputed here.
+            // The state digests in the load report may be seconds old. `members_digest` changes
+            // most often, so recompute it.
             digests: load_report.digests.map(|digests| StateDigests {
                 members_digest: digest_of_members(
                     &view.state,

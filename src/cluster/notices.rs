@@ -7,9 +7,8 @@ use ringfort_base::limits::{PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX};
 use ringfort_proto::message::Notice;
 
 impl Membership {
-    /// Adds `reported_addresses` to the addresses at which this node dials a member. The member's
-    /// addresses in the replicated cluster state are still tried too. Does nothing if `node` is not
-    /// a member.
+    /// Makes this node dial a member at `reported_addresses` as well as at its addresses in the
+    /// replicated cluster state. Does nothing if `node` is this node or is not a member.
     pub fn add_dial_addresses(&self, node: NodeId, reported_addresses: Vec<String>) {
         let state = self.control.state();
         let Some(member) = state.member(node) else {

@@ -24,8 +24,8 @@ pub type GossipMessage = (NodeId, Vec<u8>);
 pub struct PeerLanes {
     /// The connection pool, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// Records the journal (write-ahead log) positions that peers report in their Raft responses.
-    /// The positions are used to detect lost writes. Unset until the node has started.
+    /// Receives the durable write-ahead log positions that peers report in their Raft responses,
+    /// and uses them to detect lost writes. Unset until the node has started.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 

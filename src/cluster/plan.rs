@@ -2,8 +2,8 @@
 //! commands stage or commit a plan, which is a proposed new assignment. Others start a departure: a
 //! node leaves, is removed or is replaced.
 //!
-//! The Raft state machine decides the consequences (ADR 20). This file checks what that state
-//! machine cannot see, such as whether enough Raft voters would remain up.
+//! The Raft state machine validates and applies these commands (ADR 20). This file checks what that
+//! state machine cannot see, such as whether enough Raft voters would remain up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -328,8 +328,8 @@ impl Ring {
             .await
     }
 
-    /// Returns the reason to expect that a node may come back, according to this node's failure
-    /// detector. Returns `None` if the node has been down for a long time.
+    /// Returns why a node may come back, according to this node's failure detector. Returns `None`
+    /// if the node has been down for `NODE_LOST_AFTER`.
     pub fn may_return_reason(&self, node: NodeId) -> Option<MayReturnReason> {
         if node == self.cluster.identity.node {
             return Some(MayReturnReason::IsUp);
@@ -387,10 +387,9 @@ impl Ring {
         })
     }
 
-    /// Fails if the node is restarting or went down recently, unless `gone_for_good` is set. Such a
-    /// node will probably come back, and replacing it would move all its data needlessly. The check
-    /// passes for a node that has long been down. It also passes for a running node, which hands
-    /// over its data before it leaves.
+    /// Fails if the node is restarting or went down within `REPLACEABLE_AFTER`, unless
+    /// `gone_for_good` is set. Such a node will probably come back, and replacing it would move all
+    /// its data needlessly. A running node passes, because it hands over its data before it leaves.
     pub(crate) fn check_replaceable(
         &self,
         node: NodeId,
@@ -539,7 +538,7 @@ impl Ring {
     }
 }
 
-/// Whether a machine that is down is likely to return soon.
+/// Whether `reason` describes a machine that is down but likely to return soon.
 pub fn is_expected_back(reason: MayReturnReason) -> bool {
     match reason {
         MayReturnReason::IsLeaving => true,
@@ -566,9 +565,9 @@ fn removed_owners(state: &State) -> Vec<NodeId> {
 /// Counts the partitions whose recovery needs `node`: another owner has lost its data, and cannot
 /// get all of it back without `node`.
 ///
-/// This count is checked in `Ring::remove`, not in the Raft state machine. The state machine must
-/// reach the same result on all nodes, but older releases lack the check. They would apply a
-/// removal that newer releases refuse.
+/// `Ring::remove` checks this count, because the Raft state machine must reach the same result on
+/// all releases. If the check were made there, older releases would apply a removal that newer ones
+/// refuse.
 fn count_recoveries_needing(state: &State, node: NodeId) -> usize {
     let bucket_quorums = state.all_bucket_quorums();
     let remains_member = |owner| owner != node && state.member(owner).is_some();

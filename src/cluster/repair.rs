@@ -174,10 +174,9 @@ impl Repair {
         })
     }
 
-    /// Waits until the storage index, and with it the Merkle trees, includes all durable writes.
-    /// After that, the trees of two healthy owners differ only by writes in flight. Returns `None`
-    /// if the index does not catch up in time. The wait is short, so that a requesting peer does
-    /// not time out.
+    /// Waits until the storage index and its Merkle trees include all durable writes, so that the
+    /// trees of two healthy owners differ only by writes in flight. Returns `None` after a short
+    /// timeout, which lets this node respond before a requesting peer times out.
     async fn wait_for_index(&self) -> Option<()> {
         let durable_sequence = self.store.journal().durable_sequence();
         if self.store.index_progress().applied_sequence() >= durable_sequence {

@@ -146,10 +146,11 @@ impl Restarts {
         self.restart_trigger.send_replace(true);
     }
 
-    /// Restarts this machine with an incarnation number above `earlier_incarnation`, the number of
-    /// an earlier run. Does nothing if the saved number is already that high. Peers expect the
-    /// number to rise with each start, so they ignore this process while its number is lower. The
-    /// cluster thus already runs without this node, and the restart needs no safety check.
+    /// Restarts this machine with an incarnation number above `earlier_incarnation`, which an
+    /// earlier run used. Does nothing if the saved number is at least `earlier_incarnation`.
+    ///
+    /// The restart needs no safety check, because the cluster already runs without this node: peers
+    /// ignore a process whose number is lower than that of an earlier run.
     pub fn restart_above_incarnation(self: &Arc<Self>, earlier_incarnation: u64) {
         if self
             .cluster
@@ -181,9 +182,9 @@ impl Restarts {
         });
     }
 
-    /// Whether the cluster can serve requests without this node. This is stricter than
-    /// [`Self::check_restart`], which makes an exception for a cluster that has no spare replica
-    /// even when all nodes are up.
+    /// Whether the cluster can serve requests without this node, and no upgrade is in progress.
+    /// Unlike [`Self::check_restart`], this also refuses a cluster that has no spare replica even
+    /// when all nodes are up.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
         let mut other_nodes = self.cluster.serving_nodes();

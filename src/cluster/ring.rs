@@ -24,9 +24,8 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
 mod arrivals;
 
-/// The report counts only the first three owners of each partition, both for a node's share of the
-/// partitions and for replica counts. Three is a bucket's default replica count `n`. Previews of
-/// rebalancing plans count the same way.
+/// How many of a partition's owners count towards the nodes' shares and the replica counts. Three
+/// is a bucket's default replica count. Previews of rebalancing plans count the same way.
 const COUNTED_OWNERS: usize = 3;
 
 /// Returns the time of the given node's last log line, in RFC 3339 format. It searches the copies

@@ -183,8 +183,8 @@ pub(super) fn check_connection_limit(value: &str) -> Result<(), ValueError> {
 }
 
 /// Accepts a log filter such as `warn,ringfort::http=debug`. An item without `=` must be a level.
-/// `EnvFilter` would treat a mistyped level such as `inof` as a target name, and mute all other
-/// targets.
+/// Without that rule, `EnvFilter` would treat a typo such as `inof` as a target name, and mute all
+/// other targets.
 pub(super) fn check_log_filter(value: &str) -> Result<(), ValueError> {
     let is_level = |item: &str| item.parse::<LevelFilter>().is_ok();
     match list_items(value).find(|item| !item.contains('=') && !is_level(item)) {

@@ -1,6 +1,6 @@
-//! Loads a node's configuration from four sources: built-in defaults, `ringfort.toml`, `RINGFORT_*`
-//! environment variables and flags. Later sources override earlier ones, and each value records its
-//! source. The error for an unknown key includes the line number and the most similar known key.
+//! Loads a node's configuration from built-in defaults, `ringfort.toml`, `RINGFORT_*` environment
+//! variables and flags. Later sources override earlier ones, and each value records its source. The
+//! module `shared` adds cluster-wide settings, which override only the defaults.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -355,8 +355,8 @@ impl Config {
         self.value("data").into()
     }
 
-    /// The node's name. The default is the host name, or `n1` if the host name is not a valid node
-    /// name.
+    /// The node's name. The default is the host name, prefixed with `n` if it is a number. If that
+    /// is not a valid node name, the default is `n1`.
     pub fn name(&self) -> String {
         let configured_name = self.value("name");
         if !configured_name.is_empty() {
@@ -369,7 +369,7 @@ impl Config {
             .to_string_lossy()
             .into_owned();
 
-        // A number would be taken for a node's id, so it gets a prefix.
+        // Prefix a numeric host name, which could be mistaken for a node id.
         let prefixed_name = format!("n{host_name}");
         [&host_name, &prefixed_name]
             .into_iter()
@@ -508,8 +508,8 @@ impl Config {
         self.backup_schedule(dir.into())
     }
 
-    /// Whether backups are stored in the default location, inside the data directory. True until
-    /// the operator chooses a destination or turns backups off.
+    /// Whether backups are stored in the default location, inside the data directory. False if the
+    /// operator chose a destination, turned backups off, or set `backup_space` to zero.
     pub fn uses_default_backup_dir(&self) -> bool {
         self.explicit_value("backup_dir").is_none()
             && self.value("backup_s3_url").is_empty()
@@ -524,8 +524,8 @@ impl Config {
         let interval =
             Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
 
-        // N backups reach back at least N - 1 intervals. Half an interval is left for backups that
-        // begin late.
+        // `backup_keep` is a count or a time span. A count of N spans N - 1 intervals, less half an
+        // interval to allow for backups that begin late.
         let keep = self.value("backup_keep");
         let (retention_count, retention_span) = match keep.parse::<usize>() {
             Ok(count) => {

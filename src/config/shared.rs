@@ -15,8 +15,8 @@ use ringfort_proto::privacy;
 /// The value of `backup_dir` that selects the directory `backups` inside each machine's data
 /// directory.
 pub const BACKUPS_IN_DATA_DIR: &str = "backups";
-/// The value of `backup_dir` that turns backups off. It also works on machines that still run
-/// release 0.5.0. That release ignores a relative path such as "off", and so creates no backups.
+/// The value of `backup_dir` that turns backups off. It also works on release 0.5.0, which reads it
+/// as a relative path and creates no backups for such a path.
 pub const BACKUPS_OFF: &str = "off";
 /// The directory inside the data directory that holds the backups while `backup_dir` is not set.
 pub const DEFAULT_BACKUP_DIR: &str = "default-backups";

@@ -1,7 +1,6 @@
 //! Rewrites messages that mention CLI flags or commands, for display in the web console. A flag
 //! becomes the label of the matching form field. A command becomes the name of the equivalent page,
-//! followed by the command in parentheses. The command tells the user which action on that page is
-//! meant.
+//! and is kept in parentheses to show which action on that page is meant.
 
 use crate::form::{self, stale};
 use crate::show;

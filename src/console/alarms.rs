@@ -25,9 +25,8 @@ pub struct AlarmView {
     pub summary: String,
     /// When the alarm was raised.
     pub since: String,
-    /// The cause, for display next to the summary. Set only if the summary alone says too little,
-    /// for example because it does not name the affected token, bucket or job. Otherwise the cause
-    /// is in `details`.
+    /// The cause, shown next to the summary if the summary alone says too little, such as when it
+    /// does not name the affected bucket or job. Otherwise `None`, and the cause is in `details`.
     pub cause: Option<Prose>,
     /// The first sentence of the advice.
     pub to_do: Prose,

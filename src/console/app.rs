@@ -69,9 +69,9 @@ struct AppPage {
     notice: Option<(&'static str, String)>,
     /// The lasting changes (not brief spikes) in the metrics that concern the app.
     lasting_changes: Vec<LastingChange>,
-    /// A bucket that could lose data if the app starts now. This cluster was restored from a
-    /// backup, and replicates the bucket to a second cluster. The app would resume from its
-    /// restored state, and could overwrite newer values in the second cluster.
+    /// A bucket that could lose data if the app starts now. Set if this cluster was restored from a
+    /// backup and replicates the bucket to a second cluster, where the restored app could overwrite
+    /// newer values.
     endangered_bucket: Option<String>,
     charts: Charts,
     /// The calls to each function that the app exports.

@@ -69,7 +69,7 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
     );
 
     // A page from another release may request a different version of the file. Serve this release's
-    // version anyway, but do not let the browser cache it under that URL.
+    // version anyway, but make the browser revalidate it before each use.
     let cache_control = if requested_version == version {
         "public, max-age=31536000, immutable"
     } else {
@@ -124,9 +124,9 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
         .any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
 }
 
-/// Returns the media type of a file, or `None` if the file must not be served under this name. That
-/// excludes files for developers. It also excludes the precompressed copies of large files (`.gz`,
-/// created with `gzip -9n`), which are served under the original file's name.
+/// Returns the media type of a file, or `None` if it must not be served under this name, such as a
+/// file for developers. The precompressed copies of large files (`.gz`, created with `gzip -9n`)
+/// are served only under the original file's name.
 fn media_type(name: &str) -> Option<&'static str> {
     match name.rsplit('.').next() {
         Some("css") => Some("text/css; charset=utf-8"),

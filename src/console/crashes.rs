@@ -209,7 +209,7 @@ fn group_by_cause(reports: Vec<CrashView>) -> Vec<CrashGroup> {
     groups
 }
 
-/// Returns the beginning of a crash reason, at most `REASON_CHARS_MAX` characters.
+/// Cuts a crash reason after `REASON_CHARS_MAX` characters, and marks the cut with an ellipsis.
 pub fn begin(reason: &str) -> String {
     show::truncate_with_ellipsis(reason, REASON_CHARS_MAX)
 }

@@ -276,9 +276,9 @@ impl ChartBuilder {
         Sparkline::new(&Vec::from_iter(peaks), &[])
     }
 
-    /// Divides the chart's time span into about `period_count` periods, and sums the selected
-    /// series in each. Returns the oldest period first. A period is at least one sampling interval
-    /// long, so a short history gives fewer periods.
+    /// Divides the history within the chart's time span into about `period_count` periods, and sums
+    /// the selected series in each. Returns the oldest period first. A short history gives fewer
+    /// periods, because each is at least `STEP_S` long.
     fn periods(&self, filter: SeriesFilter<'_>, period_count: u64) -> Vec<Period> {
         let mut periods = self
             .snapshot

@@ -128,9 +128,8 @@ pub fn key_from_query(query: &Query) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| NodeError::from(error).into())
 }
 
-/// Converts an error to an HTTP error. If a conditional write failed, the message is
-/// `conflict_message`. The default message is about a failed condition, and the user does not know
-/// that the console made the write conditional.
+/// Converts an error to an HTTP error, using `conflict_message` if a conditional write failed. The
+/// default message mentions a condition that the console added without the user's knowledge.
 pub fn explain_conflict(error: NodeError, conflict_message: &str) -> Problem {
     if !is_conflict(&error) {
         return error.into();
@@ -153,8 +152,8 @@ pub fn parse_ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
     query::ttl_ms("ttl", text).map(Some)
 }
 
-/// Formats a key for display, so that different keys never appear the same. Escapes invalid UTF-8,
-/// invisible characters, and characters that affect the surrounding text.
+/// Formats a key for display, so that different keys never give the same text. Escapes invalid
+/// UTF-8, invisible characters, and characters that affect the surrounding text.
 pub fn shown(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {

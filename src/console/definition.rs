@@ -78,10 +78,10 @@ impl FieldNames {
         self.parse_edited_form(form, &Fields::default())
     }
 
-    /// Like [`Self::parse_form`], but a field that the user did not change keeps its exact stored
-    /// text. Otherwise the text could lose its line breaks, which a browser's input field drops,
-    /// and its outer spaces, which this parser trims. Both can be significant, for example in the
-    /// name of a spreadsheet column.
+    /// Like [`Self::parse_form`], but an unchanged text field keeps its exact stored text.
+    ///
+    /// A round trip through the form would remove line breaks and outer spaces. These can be
+    /// significant, for example in the name of a spreadsheet column.
     pub fn parse_edited_form<T: DeserializeOwned>(
         &self,
         form: &Form,

@@ -1,6 +1,8 @@
-//! Renders a console page while another request (the *original request*) is being handled. This is
-//! needed for live updates, and to show a refused form again. The page's normal handler is called
-//! with the rights of the original caller, so the result is exactly what a reload would show.
+//! Renders a console page from within another request, the *original request*. Live updates use
+//! this, and so does showing a refused form again.
+//!
+//! The page's normal handler runs with the original caller's rights, so the result is what a reload
+//! would show.
 
 use std::sync::Arc;
 

@@ -1,6 +1,8 @@
-//! `/documents` and `/routes`. A *document* is a named, versioned text that devices fetch. A
-//! document's page shows its versions, a diff and an editor. A version is past, current, cancelled
-//! or *staged* (scheduled to take effect later).
+//! `/documents` and `/routes`: the list of documents, and the page of one document with its
+//! versions, a diff and an editor.
+//!
+//! A *document* is a named, versioned text that devices fetch. A version is past, current,
+//! cancelled or *staged* (scheduled to take effect later).
 //!
 //! The routing table is also a document. It maps request paths to keys or redirects.
 
@@ -511,13 +513,13 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
     ))
 }
 
-/// Returns the version number that a change must be conditional on. This is normally
-/// `seen_version`, the number that the form was rendered with.
+/// Returns the base version for a conditional change. This is `seen_version`, the version that the
+/// form was rendered with, unless a newer version has been staged since. In that case it is 0,
+/// which means "the document must not exist" and so forces a conflict.
 ///
-/// If a newer version has been staged since then, returns 0 to force a conflict: 0 means "the
-/// document must not exist". Returning `seen_version` could let the change succeed, because the
-/// Raft state machine accepts the current version as a base even if a staged version exists. When
-/// the staged version took effect, it would then override the user's change without warning.
+/// Without the forced conflict, the change could succeed, because the current version remains a
+/// valid base after another is staged. The staged version would later replace the user's change
+/// without warning.
 fn effective_base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
     let state = node.control.state();
     let now_ms = node.cluster.earliest_time_ms();
@@ -543,9 +545,9 @@ pub async fn change(
 ) -> HandlerResult {
     let name = name_of(&uri)?;
 
-    // The form for one routing rule must not go through `with_conflict_check`. The middleware has
-    // already checked that this form is not stale, and has made the write conditional on the state
-    // that it checked. `with_conflict_check` would replace that state with a newer, unchecked one.
+    // The rule form must skip `with_conflict_check`. The middleware has already made this form's
+    // write conditional on the state that it checked the form against. Replacing that state with a
+    // newer one would hide any change made in between.
     if name == routes::DOCUMENT_NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &context, &form)).await;
     }

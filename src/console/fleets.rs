@@ -1,5 +1,7 @@
 //! `/fleets`: the list of fleets, and the page of one fleet with its devices and blocked device
-//! ids. A fleet is a group of devices that share token signing keys and access patterns. An access
+//! ids.
+//!
+//! A fleet is a group of devices that share token signing keys and access patterns. An access
 //! pattern, such as `readings/{id}/`, names the data that each device may read or write.
 
 use askama::Template;
@@ -104,9 +106,10 @@ impl FleetsPage {
         }
     }
 
-    /// Builds the new fleet definition from the form. Fields that the user did not change keep
-    /// their stored values. Their submitted text may not match those values exactly, because the
-    /// form rounds the write quota (`volume`), and the parser trims the access patterns.
+    /// Builds the new fleet definition from the form.
+    ///
+    /// The write quota (`volume`) and the access patterns keep their stored values unless the user
+    /// edited them. A round trip through the form would round the quota and trim the patterns.
     fn edited_definition(&self, form: &Form) -> Result<Document, Problem> {
         let mut definition = parse_definition(form)?;
         let Some(fleet) = &self.fleet else {

@@ -55,8 +55,10 @@ const LARGE_FORM_LIMITS: [(&str, usize); 9] = [
 ];
 
 /// The maximum number of fields in a form. The size limit alone is not enough, because a parsed
-/// field takes more memory than its encoded size. The console's largest form needs about 120
-/// fields: it edits a JSON object of up to 40 members, with three fields per member.
+/// field takes more memory than its encoded text.
+///
+/// The console's largest form, the JSON object editor, needs about 120 fields: three for each of up
+/// to 40 members.
 const FIELDS_MAX: usize = 160;
 
 /// The names and values of a form's fields, in the order of submission.
@@ -185,9 +187,8 @@ impl Form {
             .map_err(invalid_error)
     }
 
-    /// Parses a date or time field into the period that it covers. For example, a date covers a
-    /// whole day. Returns `None` if the field is empty. A time without an offset is in UTC, as the
-    /// hint beside the field states.
+    /// Parses a date or time field into the period that it covers, such as a whole day for a date.
+    /// A time without an offset is in UTC. Returns `None` if the field is empty.
     pub fn period(&self, name: &str) -> Result<Option<Period>, Problem> {
         let Some(text) = self.non_empty(name) else {
             return Ok(None);

@@ -223,9 +223,10 @@ fn escape_attribute(text: &str) -> String {
         .collect()
 }
 
-/// Resolves character references such as `&amp;`. If any reference is not defined in XML, such as
-/// `&nbsp;`, returns `html` unchanged. That is harmless: such references occur only in a template's
-/// literal text, which is never compared with submitted form values.
+/// Resolves character references such as `&amp;`.
+///
+/// Returns `html` unchanged if it has a reference that XML lacks, such as `&nbsp;`. Those occur
+/// only in a template's literal text, which is never compared with submitted form values.
 fn unescape(html: &str) -> Cow<'_, str> {
     quick_xml::escape::unescape(html).unwrap_or(Cow::Borrowed(html))
 }

@@ -1,7 +1,8 @@
-//! `/live`: server-sent events that keep an open page up to date. The query parameter `page` holds
-//! the page's URL. Each time the node samples its metrics, the stream renders that page and the
-//! console's header, and sends the changes as a batch of events. The stream ends when the node
-//! stops or the user loses an access right.
+//! `/live?page=URL`: server-sent events that keep an open page up to date.
+//!
+//! Each time the node samples its metrics, the stream renders the page and the console's header,
+//! and sends the changes as a batch of events. The stream ends when the node stops or the user
+//! loses an access right.
 //!
 //! | event | data |
 //! |---|---|

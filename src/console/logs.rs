@@ -32,8 +32,8 @@ mod rows;
 use histogram::Histogram;
 use rows::{RepeatGroup, RepeatMode};
 
-/// The maximum number of lines to read from all machines together for one page. The limit matters
-/// because a live page repeats its search at every update.
+/// The budget of lines to read for one page, which is small because a live page repeats its search
+/// at every update. It is divided among the machines, but each gets at least `LOG_ROWS_MAX`.
 const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
 
 /// The maximum number of machine names shown in a row that combines repeated lines.

@@ -599,9 +599,8 @@ pub async fn invite(
     })
 }
 
-/// Returns a note for pages that combine data from all machines. It says that the data of removed
-/// machines is missing. `data_name` names that data, such as "logs". Returns `None` if no machine
-/// was removed.
+/// Returns a note that the data of removed machines is missing from a page, or `None` if no machine
+/// was removed. `data_name` names that data, such as "logs".
 pub fn removed_machines_note(node: &Node, data_name: &str) -> Option<String> {
     const NAMES_MAX: usize = 5;
 

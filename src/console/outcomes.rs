@@ -1,6 +1,7 @@
-//! `/outcomes`: lists the time series that count requests by result. Also lists the sustained rises
-//! and drops that were detected in those series. The query parameters `kind` and `object` restrict
-//! the page to one resource, such as a queue.
+//! `/outcomes`: lists the time series that count requests by result, and any sustained rises and
+//! drops in them.
+//!
+//! The query parameters `kind` and `object` restrict the page to one resource, such as a queue.
 
 use std::sync::Arc;
 

@@ -39,8 +39,8 @@ mod workload;
 
 /// The maximum number of machines that are shown as tiles. Machines that need attention come first.
 const TILES_MAX: usize = 12;
-/// How many of `verdict.causes` (the reasons for the health status) are listed. More would push the
-/// machine tiles off the first screen. A link leads to the remaining causes.
+/// How many reasons for the health status (`verdict.causes`) are listed. More would push the
+/// machine tiles off the first screen. A link leads to the rest.
 const CAUSES_SHOWN: usize = 1;
 /// The timeout for collecting the machines' device counts. It is short, because the page must load
 /// promptly even when a machine hangs.
@@ -142,8 +142,8 @@ struct Totals {
     disk_forecast: String,
 }
 
-/// The setup checklist of a new cluster. It is hidden once the cluster has a bucket, a token, data,
-/// automatic backups and alarm emails.
+/// The setup checklist of a new cluster. It is hidden once the cluster has a bucket, a token or
+/// fleet, data, automatic backups and alarm emails.
 struct SetupChecklist {
     /// The name of the first bucket, if there is one.
     first_bucket_name: Option<String>,

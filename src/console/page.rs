@@ -122,9 +122,11 @@ impl Theme {
     }
 }
 
-/// A request or response extension that marks a page as a snapshot, and holds the URL at which the
-/// page is shown. A snapshot is a page with one-time content, such as the result of a form. It gets
-/// no live updates, because they would replace that content with the URL's usual page.
+/// A request or response extension that marks a page as a snapshot, and holds the URL at which it
+/// is shown.
+///
+/// A snapshot has one-time content, such as the result of a form. It gets no live updates, because
+/// they would replace that content with the URL's usual page.
 #[derive(Debug, Clone)]
 pub struct SnapshotUrl(pub String);
 
@@ -176,9 +178,10 @@ impl RequestContext {
         }
     }
 
-    /// Records the current cluster metadata as the base of the caller's changes (optimistic
-    /// concurrency control). Call this before a handler's checks. The handler's write then fails if
-    /// somebody else has meanwhile edited the same resource or taken the same name.
+    /// Makes the caller's writes conditional on the current cluster metadata. A write then fails if
+    /// somebody else has since edited the same resource or taken the same name.
+    ///
+    /// Call this before the handler validates anything against that metadata.
     pub async fn with_conflict_check(self, node: &Node) -> Self {
         node.control.catch_up_if_possible().await;
         Self {
@@ -231,8 +234,7 @@ pub struct Page {
     /// Whether all running machines are drained, which leaves a load balancer without a target. A
     /// drained machine tells devices to use other machines.
     pub is_all_drained: bool,
-    /// The active alarms, the most severe first. However, an alarm that causes another alarm always
-    /// precedes it.
+    /// The active alarms, the most severe first, except that a cause always precedes its effects.
     pub alarms: Vec<Alarm>,
     /// The paths of the tabs for features that this cluster does not use.
     pub unused_tab_paths: Vec<&'static str>,
@@ -249,9 +251,9 @@ impl Page {
         title: impl Into<String>,
     ) -> Self {
         let may_observe = context.caller.may(Need::Observe) && !context.caller.is_limited();
-        // A token that gives access to no page, such as a device's token, is not shown as signed
-        // in. A user with a browser session always is, because that user needs the user menu to
-        // sign out or to change the password.
+        // A browser session always counts as signed in, because its user needs the user menu to
+        // sign out or change the password. A token counts only if it has the right to observe the
+        // cluster.
         let shows_user = may_observe || context.caller.via == Via::Session;
         Self {
             title: title.into(),
@@ -363,8 +365,8 @@ impl Page {
         )
     }
 
-    /// Returns the most severe alarm. This need not be the first of `alarms`, where a less severe
-    /// cause may precede it.
+    /// Returns the most severe alarm. It need not be first in `alarms`, because its cause may
+    /// precede it.
     pub fn worst(&self) -> Option<&Alarm> {
         self.alarms.iter().min_by_key(|alarm| alarm.severity)
     }
@@ -441,18 +443,16 @@ pub fn to_html(template: &impl Template) -> Result<String, Problem> {
     })
 }
 
-/// Renders the result of a form, and makes the middleware show it at `url` as a snapshot (a page
-/// without live updates). With plain `render`, the result appears at the URL of the page that
-/// contained the form.
+/// Renders the result of a form, and makes the middleware show it at `url` instead of at the URL of
+/// the form's page. Like any form result, it gets no live updates.
 pub fn render_at_url(url: String, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(SnapshotUrl(url));
     Ok(response)
 }
 
-/// Refuses a form submission, and renders `template` in place of the form's usual page. The
-/// middleware inserts the message of `problem`. Use this function if the user needs an extra
-/// control to correct the input, such as a confirmation check box.
+/// Refuses a form submission, and shows `problem` on `template` instead of on the form's usual
+/// page. Use this if the user needs an extra control to proceed, such as a confirmation check box.
 pub fn refuse_on_page(problem: Problem, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(Refused(problem));

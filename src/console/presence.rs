@@ -1,7 +1,8 @@
-//! `/presence`: shows which devices are online. Each device reports that it is online under a
-//! *presence id*, a name that belongs to a bucket. The page has two views. One lists the ids that
-//! are online, and the machines that receive their reports. The other lists departures: ids that
-//! have gone offline.
+//! `/presence`: shows which devices are online. A device reports that it is online under a
+//! *presence id*, a name within a bucket.
+//!
+//! The page lists either the online ids, with the machines that receive their reports, or the
+//! *departures*: ids that have gone offline.
 
 use askama::Template;
 use axum::extract::State;
@@ -33,9 +34,8 @@ struct PresencePage {
     /// One page of the recent departures.
     departures: Vec<Departure>,
     departure_count: u64,
-    /// The (fleet name, pattern) pairs for this bucket. A fleet is a group of devices. Its pattern,
-    /// such as `online/{id}/`, extracts the device id from a presence id. Empty if the caller may
-    /// not see fleets.
+    /// The access patterns for this bucket, such as `online/{id}/`, each with the name of its fleet
+    /// of devices. They map presence ids to device ids. Empty if the caller may not see fleets.
     fleet_patterns: Vec<(String, IdPattern)>,
     /// The URL of this page, with only the parameters `bucket` and `prefix`.
     base_url: String,

@@ -1,6 +1,7 @@
 //! The rescue console: a small web console that is served when a node repeatedly fails to start. It
-//! shows the failure, crash reports, the log, the disk's state and the recommended next steps. It
-//! resembles the normal console, but has no scripts or live updates, because no node is running.
+//! shows the failure, crash reports, the log, the disk's state and the recommended next steps.
+//!
+//! It has no scripts or live updates, because no node is running.
 
 use std::sync::OnceLock;
 

@@ -34,8 +34,8 @@ use ringfort_proto::control;
 /// The hidden field that holds the URL of the page that contains the form.
 const PAGE_FIELD: &str = "_page";
 /// The hidden field that marks a form for editing a key's value (HTML attribute `data-value-edit`).
-/// The form's handler first checks the value's version, and then writes. The middleware holds a
-/// lock across both steps, so that no other edit of that key on this machine runs between them.
+/// The middleware runs such a form's handler under a lock, so that no other such edit on this
+/// machine comes between the handler's version check and its write.
 const VALUE_EDIT_FIELD: &str = "_value_edit";
 /// The query parameters that select a success message. They are removed from the URL in
 /// [`PAGE_FIELD`], so that an old success message does not appear beside a new refusal.
@@ -223,10 +223,8 @@ impl Responder {
         }
     }
 
-    /// Runs the handler of an edit form, unless the form is stale. If a concurrent change arrives
-    /// after the staleness check, the write fails, and both the check and the handler are retried.
-    /// If a successful edit is submitted twice, the duplicate gets the same redirect as the
-    /// original.
+    /// Runs the handler of an edit form, unless the form is stale. If the handler's write conflicts
+    /// with a concurrent change, repeats both the staleness check and the handler.
     async fn run_edit(
         &self,
         original_request: &OriginalRequest,
@@ -256,10 +254,9 @@ impl Responder {
             {
                 Ok(base_state) => original_request.context.caller.based_on(base_state),
                 Err(problem) => {
-                    // A duplicate submission can appear stale. For example, the first submission
-                    // sends `24h`, which is stored as `1d`. The stored value has then changed since
-                    // the form was shown, and differs from the duplicate's `24h`. That looks like
-                    // somebody else's edit.
+                    // If this is a duplicate of a successful submission, repeat that submission's
+                    // redirect. A duplicate can look stale because values are normalized: a
+                    // submitted `24h` is stored as `1d`, which looks like somebody else's edit.
                     if let Some(response) = last_edit_guard.replay_if_duplicate(edit_id()) {
                         return Ok(response);
                     }
@@ -291,9 +288,9 @@ impl Responder {
         })
     }
 
-    /// Checks that the form is not stale: renders the page at `page_url` again, and compares its
-    /// form with the submission. Returns the cluster metadata from just before the rendering. The
-    /// edit's write must be conditional on that metadata.
+    /// Checks that the form is not stale, by comparing the submission with a fresh rendering of
+    /// `page_url`. Returns the cluster metadata from just before the rendering, on which the edit's
+    /// write must be conditional.
     async fn check_edit(
         &self,
         original_request: &OriginalRequest,
@@ -335,9 +332,8 @@ impl Responder {
             return Err(problem.into());
         };
 
-        // Add the hidden fields before filling in the submitted values. One hidden field holds
-        // digests of the form's values, for the staleness check. The digests must cover the stored
-        // values, not the submitted ones.
+        // Add the hidden fields before filling in the submitted values, so that the digests for the
+        // staleness check are computed from the stored values.
         let page_html = postprocess_page(
             &page_html,
             &RequestContext {
@@ -370,9 +366,8 @@ impl Submission {
     }
 }
 
-/// Returns the URLs of the pages that may contain the form that submits to `action_url`. These are
-/// the URL itself, the matching settings page (if the form saves settings), and the URL's parent
-/// paths.
+/// Returns the URLs of the pages that may contain a form with this `action_url`: that URL, the
+/// matching settings page if there is one, and the URL's parent paths.
 fn candidate_page_urls(action_url: &str) -> Vec<String> {
     let path = action_url.split('?').next().unwrap_or_default();
     let parent_paths =
@@ -439,9 +434,8 @@ pub fn postprocess_page(page_html: &str, context: &RequestContext) -> Result<Str
             hidden_fields += &hidden_input(VALUE_EDIT_FIELD, "");
         }
 
-        // Turn autocomplete off. Otherwise, after Back, the browser would fill old input into the
-        // reloaded form. The form's hidden fields would be current, so the old input would pass the
-        // staleness check and undo somebody's change.
+        // With autocomplete, the Back button would put old input into a form whose hidden fields
+        // are current. That input would pass the staleness check and undo somebody else's change.
         if is_edit_form || has_version_field {
             document[form.element].set_attr("autocomplete", "off");
         }

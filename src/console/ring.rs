@@ -1,7 +1,7 @@
 //! `/ring`: shows this node's view of the ring, which is the assignment of partitions to machines.
-//! The page has a diagram of partition owners and health, a form that locates a key, and the
-//! running transfers. It also shows the staged plan: partition moves that are proposed, but not yet
-//! started.
+//!
+//! The page has a diagram of partition owners and health, a form that locates a key, the running
+//! transfers, and the *staged plan*: partition moves that are proposed but not yet started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

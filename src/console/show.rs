@@ -77,8 +77,8 @@ pub fn truncate_with_ellipsis(text: &str, chars_max: usize) -> String {
     }
 }
 
-/// Capitalises a message and ends it with a full stop. A first word that ends in a colon is treated
-/// as a name and keeps its case, as in `ann: removes node 4`.
+/// Capitalises a message, and adds a full stop unless it ends in `.`, `!` or `?`. A first word that
+/// ends in a colon is treated as a name and keeps its case, as in `ann: removes node 4`.
 pub fn sentence(text: &str) -> String {
     let starts_with_name = text
         .split(' ')

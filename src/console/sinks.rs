@@ -1,7 +1,8 @@
 //! `/sinks`: lists and edits sinks. A sink sends each data change in its buckets to another system,
-//! as an event. An event that cannot be delivered may be parked, that is, moved to a dead-letter
-//! queue. A sink's page shows that queue, and hourly counts of delivered, waiting, parked and
-//! dropped events (`hourly_balance`).
+//! as an event.
+//!
+//! A sink's page shows hourly event counts (`hourly_balance`) and the *parked* events. Those are
+//! the undeliverable events in the sink's dead-letter queue.
 
 use std::collections::BTreeSet;
 
@@ -160,9 +161,8 @@ impl<'a> SinkPanel<'a> {
 }
 
 impl SinkDetails {
-    /// Loads the details of a sink. If the hourly counts or an event list cannot be loaded, the
-    /// corresponding field holds the error. The rest of the page thus still works while machines
-    /// are down.
+    /// Loads the details of a sink. A failure to load the hourly counts or an event list is stored
+    /// in that field, so that the rest of the page still works while machines are down.
     async fn load(
         node: &Node,
         caller: &Caller,
@@ -258,9 +258,8 @@ impl SinksPage {
         })
     }
 
-    /// Returns the buckets that get a checkbox. The sink's current buckets always get one.
-    /// Otherwise they would be missing from the submitted form, and saving would remove them from
-    /// the sink.
+    /// Returns the buckets that get a checkbox. The sink's current buckets are included even beyond
+    /// `BUCKETS_OFFERED_MAX`, because saving the form removes any bucket that is not submitted.
     fn offered_buckets(&self) -> BTreeSet<&String> {
         self.eligible_buckets
             .iter()

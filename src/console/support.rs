@@ -79,8 +79,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let success_message = page::success_message(&uri, SUCCESS_MESSAGES)?;
     let support_page = load_page(&node, &context).await;
 
-    // Hide the success message while outgoing mail is failing, because the bundle may not have been
-    // delivered.
+    // Hide the success message while outgoing mail is failing. It could wrongly suggest that a
+    // bundle was delivered.
     page::render(&SupportPage {
         success_message: if support_page.mail_problem.is_empty() {
             success_message

@@ -59,9 +59,9 @@ fn parse_prefix(value: &HeaderValue) -> Option<String> {
     (path.starts_with('/') && !path.contains("//") && has_only_safe_chars).then(|| path.to_owned())
 }
 
-/// Adds the prefix to a redirect's `Location`. Returns `None` if the location is not a local path,
-/// or already has the prefix. The prefix is already present if, for example, the location comes
-/// from a form's return path (its `next` field).
+/// Adds the prefix to a redirect's `Location`. Returns `None` if the location does not start with
+/// `/`, or already has the prefix. A form's return path (its `next` field) already has it, for
+/// example.
 fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> {
     let location = location.to_str().ok().filter(|location| {
         location.starts_with('/') && !location.starts_with(&format!("{prefix}/"))
@@ -69,10 +69,9 @@ fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> 
     HeaderValue::try_from(format!("{prefix}{location}").into_bytes()).ok()
 }
 
-/// Adds the prefix to each HTML attribute value that starts with `/`. Text, and the `value` and
-/// `placeholder` attributes, stay unchanged because they may hold user data. A prefix in a field's
-/// value would be saved with the form. The one exception is the value of the `next` field, which is
-/// the form's return path and does get the prefix.
+/// Adds the prefix to each HTML attribute that starts with `/`. Skips `value` and `placeholder`,
+/// which may hold user data that the form would save. The `value` of the `next` field is prefixed,
+/// because it is the form's return path.
 fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;
@@ -82,7 +81,7 @@ fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
     for segment in text.split_inclusive("=\"/") {
         html.push_str(segment);
         segment_end += segment.len();
-        // An angle bracket always opens or closes a tag, because templates escape brackets in text.
+        // Every angle bracket starts or ends a tag, because templates escape those in text.
         if let Some(bracket) = segment.rmatches(['<', '>']).next() {
             is_in_tag = bracket == "<";
         }

@@ -71,7 +71,7 @@ struct ParserInput {
     /// The slot from which the parser takes its next chunk. `None` means that no chunk is ready,
     /// and `Some(None)` marks the end of the body.
     next_chunk: Arc<Mutex<Option<Option<Bytes>>>>,
-    /// How many more bytes the parser may consume.
+    /// How many more bytes may be fed to the parser. The last chunk may exceed this limit.
     bytes_left: usize,
 }
 

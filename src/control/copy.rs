@@ -1,15 +1,17 @@
-//! Maintains a second copy of the control state (the cluster's replicated metadata) in snapshot
+//! Maintains a backup copy of the control state (the cluster's replicated metadata), in snapshot
 //! format. The file is next to the control directory, which holds the Raft log and snapshot.
 //!
-//! The copy preserves ids, such as bucket ids, if a Raft log entry is lost. The log does not store
-//! ids: each id is taken from a counter when its entry is applied. If the lost entry created a
-//! bucket, a replay of the remaining log would give all later buckets the wrong ids.
+//! The copy has these uses:
 //!
-//! The copy is written whenever ids or members change, after each change by an operator, with each
+//! - It preserves ids if a log entry is lost. Ids are not logged, but taken from a counter when an
+//!   entry is applied. A replay that lacks the creation of one bucket would therefore give all
+//!   later buckets the wrong ids.
+//! - It replaces a damaged snapshot.
+//! - It preserves the peers' addresses and keys.
+//! - It reveals that the control directory was rolled back to an older version.
+//!
+//! The copy is rewritten after each important change (see `has_essential_change`), with each
 //! snapshot, and when Raft shuts down.
-//!
-//! The copy has three further uses. It replaces a damaged snapshot. It preserves the peers'
-//! addresses and keys. It reveals that the control directory was rolled back to an older version.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -171,9 +173,9 @@ fn has_essential_change(old: &StateView, new: &StateView) -> bool {
     old.membership != new.membership
         || old.state.id_counters() != new.state.id_counters()
         || old.state.members != new.state.members
-        // The buckets record whether a restore from backup has finished. After a repair from an
-        // outdated copy, a finished restore would appear unfinished. An alarm would then advise the
-        // operator to drop the restored data.
+        // Each bucket records whether its restore from a backup has finished. If the copy missed
+        // that change, a repair would make the restore appear unfinished, and an alarm would advise
+        // dropping the restored data.
         || old.state.buckets != new.state.buckets
         // Each change by an operator, such as blocking a device, adds an audit entry.
         || old.state.audit.entries().next_back() != new.state.audit.entries().next_back()

@@ -1,10 +1,10 @@
-//! The fork file records that this node is abandoning its history (Raft log) for another node's
-//! history. That happens when the nodes' logs have diverged, and an operator has chosen the other
-//! log in a disaster recovery.
+//! The fork file tells the next start which buckets' data to drop, after this node has switched to
+//! another node's Raft log. Such a switch happens when the two logs (histories) have diverged, and
+//! an operator has chosen the other one in a disaster recovery.
 //!
-//! A bucket id may mean a different bucket in the new history, so the node must drop the data of
-//! such buckets. The file is written before the new history's snapshot is stored. It is read at the
-//! next start, and removed once the data is dropped.
+//! The data must be dropped because a bucket id may mean a different bucket in the new history. The
+//! file is written before the new history's snapshot is stored, and is removed once the data is
+//! dropped.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,9 +21,9 @@ const CHECKSUM_TAG: &[u8] = b"control fork";
 /// The content of the fork file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
-    /// The new history's generation (a number that each disaster recovery increases). A lower
-    /// generation in the stored state at startup means that the node stopped before it had stored
-    /// the new history's snapshot.
+    /// The new history's generation, a number that each disaster recovery increases. If the state
+    /// on disk has a lower generation at startup, the node stopped before it had stored the new
+    /// snapshot.
     pub generation: u64,
     /// The data of every bucket with this id or a higher id must be dropped.
     pub first_bucket_to_drop: u32,

@@ -70,16 +70,16 @@ const LOG_ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 64;
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further commands are rejected with HTTP 503.
 const PENDING_PROPOSALS_MAX: usize = 256;
-/// openraft's leader lease: how long a voter refuses votes after a message from the leader. A voter
-/// refuses pre-votes for longer (`CONTROL_LEASE`). So a voter that grants a pre-vote is also free
-/// to grant the vote that follows.
+/// openraft's leader lease: how long a voter refuses votes after a message from the leader. It is
+/// shorter than `CONTROL_LEASE`, during which pre-votes are refused, so that a voter that grants a
+/// pre-vote can also grant the vote.
 const OPENRAFT_LEASE: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, including the voter's disk sync. openraft requires this
 /// timeout to be shorter than `OPENRAFT_LEASE`.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(590);
-/// While large entries are still arriving, a wait for this node to catch up with the leader
-/// continues past its normal timeout, up to this limit. At the lowest supported throughput, the
-/// largest command takes about half this time to arrive.
+/// The longest that a wait for this node to catch up may last while large entries are still
+/// arriving. At the lowest supported throughput, the largest command takes about half this time to
+/// arrive.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The timeout for a snapshot chunk. For the last chunk, it includes installing the snapshot.
 const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,9 +115,9 @@ struct Inner {
     state_view: watch::Receiver<StateView>,
     election_timer: Mutex<ElectionTimer>,
     leader_contact: Mutex<LeaderContact>,
-    /// To detect diverged logs, each new leader appends one entry with a random id
-    /// (`Command::BeginBranch`; see [`divergence`]). This is the ballot (term and leader) under
-    /// which this process last committed such an entry.
+    /// The ballot (term and leader) under which this process last committed `Command::BeginBranch`.
+    /// Each new leader commits that command once, so that nodes can detect diverged logs (see
+    /// [`divergence`]).
     divergence_marker_ballot: tokio::sync::Mutex<Option<Ballot>>,
     peer_histories: Mutex<PeerHistories>,
     /// Becomes true once this node has stored a leader's snapshot from a diverged log. The node
@@ -125,7 +125,7 @@ struct Inner {
     must_restart: watch::Receiver<bool>,
     /// Keeps this node from voting while it may have lost earlier votes or entries.
     vote_guard: Mutex<VoteGuard>,
-    /// For each member that is down, the time at which it was first seen to be down.
+    /// For each member that is down, the time at which this node first saw it down.
     down_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// Limits the pending commands to `PENDING_PROPOSALS_MAX`.
     proposal_permits: Arc<Semaphore>,
@@ -196,9 +196,11 @@ fn raft_stopped_error(error: impl std::fmt::Display) -> JournalError {
 }
 
 impl Group {
-    /// Opens the Raft log in `dir` and starts Raft. On return, a sole voter has applied its whole
-    /// log. In a larger group, the node catches up from the leader afterwards. A snapshot or record
-    /// that does not decode is reported as corruption.
+    /// Opens the Raft log in `dir` and starts Raft. A snapshot or record that does not decode is
+    /// reported as corruption.
+    ///
+    /// If this node is the sole voter, it has applied its whole log when this returns. Any other
+    /// node catches up from the leader later.
     pub async fn open(
         dir: &Path,
         local_id: NodeId,
@@ -323,9 +325,8 @@ impl Group {
             .write_if_due(&self.0.state_view.borrow());
     }
 
-    /// Returns the hook that runs before a higher format level is stored. The format level is the
-    /// version of the cluster's data formats. Set the hook's callback before any peer can reach
-    /// this node.
+    /// Returns the hook that runs before a higher format level (version of the cluster's data
+    /// formats) is stored. Set the hook's callback before any peer can reach this node.
     pub fn format_level_hook(&self) -> &FormatLevelHook {
         &self.0.log.format_level_hook
     }
@@ -333,9 +334,8 @@ impl Group {
     /// Subscribes to changes of the control state. The log position of the state never decreases
     /// while the process runs.
     pub fn watch(&self) -> watch::Receiver<StateView> {
-        // The group's own receiver has seen only the initial state, so its clone would report a
-        // change at once. Mark the current state as seen, so that the subscriber wakes only for
-        // later changes.
+        // Without `mark_unchanged`, the clone would report a change at once, because `state_view`
+        // has seen only the initial state.
         let mut receiver = self.0.state_view.clone();
         receiver.mark_unchanged();
         receiver
@@ -348,9 +348,9 @@ impl Group {
         self.0.contact_age()
     }
 
-    /// Returns the leader, if it is live. Another node counts as live if this node has heard from
-    /// it recently. This node counts as live only while a majority confirms its leadership and its
-    /// disk is not stalled.
+    /// Returns the leader, if it is live. A remote leader is live if this node has heard from it
+    /// recently. If this node is the leader, it is live while a majority confirms its leadership
+    /// and its disk is not stalled.
     pub fn leader(&self) -> Option<NodeId> {
         let leader = self.0.leader()?;
         self.0.has_live_leader().then_some(NodeId(leader))
@@ -583,8 +583,8 @@ impl Inner {
                 group.raft.trigger().snapshot().await
             });
 
-            // Rewrite the state copy too. An older copy can be brought up to date only with log
-            // entries that Raft purges after the snapshot.
+            // Rewrite the state copy too. Raft purges old entries after the snapshot, and a repair
+            // could not bring an older copy up to date without them.
             if let Some(state_copy_writer) = self.state_copy_writer.get() {
                 state_copy_writer.request_write();
             }

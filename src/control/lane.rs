@@ -104,8 +104,8 @@ impl RaftClient {
     /// Sends a request and waits for its response. A large request is sent in fragments, and the
     /// timeout starts after the last fragment.
     ///
-    /// An invalid response is treated as no response. So is a response from a peer with an older
-    /// generation, unless the request replicates entries or a snapshot.
+    /// Fails with `NoResponse` if the response is invalid. It also fails that way if the peer has
+    /// an older generation, except for the responses that replication needs.
     pub async fn send(
         &self,
         to: NodeId,
@@ -119,8 +119,8 @@ impl RaftClient {
     /// Requests a peer's status. The request carries the generation `u64::MAX`, so that no peer
     /// rejects it as outdated.
     ///
-    /// A node that has lost log entries may only know an outdated generation. Such a node still
-    /// needs a response, because it must learn its peers' terms before it can accept entries again.
+    /// This matters after a data loss. The node's own generation may then be outdated, yet it must
+    /// learn its peers' terms before it can accept entries again.
     pub async fn request_status(
         &self,
         to: NodeId,

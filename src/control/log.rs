@@ -1,7 +1,7 @@
 //! Stores the Raft log in its own journal (write-ahead log), separate from the journal for user
-//! data. Each entry, vote, truncation, purge and commit index update is appended as one record. A
-//! purge removes the old entries that a snapshot covers. All unpurged entries are also cached in
-//! memory.
+//! data. Each entry, vote, truncation, purge and commit index update is appended as one record. The
+//! entries are also cached in memory until they are purged, that is, removed because a snapshot
+//! covers them.
 //!
 //! Writes run one at a time, and each waits until its records are durable. A commit index update is
 //! the exception: it does not wait, because a node can learn that index again from the leader.
@@ -159,9 +159,9 @@ impl Log {
         self.cache.lock().ballot
     }
 
-    /// If this node was the leader, forces it to win a new election before it leads again. Its
-    /// journal may have been rolled back and lost entries. If it resumed leading in the old term,
-    /// it could write different entries with the same term and indexes.
+    /// If this node was the leader, forces it to win a new election before it leads again. Without
+    /// this, a leader whose journal was rolled back could resume its old term, and write different
+    /// entries at indexes that it has already used.
     pub fn resign_leadership(&self) {
         let mut cache = self.cache.lock();
         if let Some(ballot) = &mut cache.ballot
@@ -393,9 +393,8 @@ impl RaftLogStorage<RaftTypes> for Log {
     {
         let entries: Vec<_> = entries.into_iter().collect();
 
-        // The format level is the version of the cluster's data formats, and determines which
-        // releases can read the data. If an entry raises the level, the hook records the new level
-        // before the entry is written.
+        // If an entry raises the format level (version of the cluster's data formats), record the
+        // new level on disk first. The level determines which releases can read the data.
         for entry in &entries {
             if let openraft::EntryPayload::Normal(command) = &entry.payload
                 && let Some(format) = command.raised_format()
@@ -460,9 +459,9 @@ impl RaftLogStorage<RaftTypes> for Log {
             }
         };
 
-        // The purge checkpoint record repeats the vote and the commit index, so a replay no longer
-        // needs the older records of either. Once the checkpoint record is durable, advance the
-        // journal's replay start, so that older segments can be removed.
+        // The checkpoint record repeats the vote and the commit index, so a replay no longer needs
+        // their older records. Once it is durable, replays can start later in the journal, and
+        // older segments can be removed.
         let sequences = self
             .write(vec![RaftRecord::PurgeCheckpoint(purge_checkpoint).encode()])
             .await?;

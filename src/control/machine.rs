@@ -108,9 +108,8 @@ impl StateMachine {
         Arc::clone(&self.is_replay_finished)
     }
 
-    /// Returns a flag that becomes true when the node must restart. That happens after the node has
-    /// stored a snapshot from a leader whose log has diverged from the node's own. The state
-    /// machine then applies no more entries.
+    /// Returns a flag that becomes true once this node has stored a leader's snapshot from a
+    /// diverged log. The state machine then applies no more entries, and the node must restart.
     pub fn watch_must_restart(&self) -> watch::Receiver<bool> {
         self.must_restart.subscribe()
     }
@@ -311,9 +310,9 @@ impl StateMachine {
                 .map_err(write_error)?;
         }
 
-        // If the logs have diverged, write a file (`Fork`) that tells the next start which buckets'
-        // data to drop. Write that file before the snapshot, so that a node never starts with the
-        // new state but without the file.
+        // If the logs have diverged, write the `Fork` file, which tells the next start which
+        // buckets' data to drop. Write it before the snapshot, so that a crash cannot leave the new
+        // snapshot without that file.
         let applied_end_index = self.view_sender.borrow().applied_end_index;
         let first_bucket_to_drop = self
             .state()

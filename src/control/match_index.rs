@@ -1,7 +1,7 @@
 //! Tracks each voter's match index: the index of the last entry that the voter is known to have.
-//! These indexes are an independent check of openraft: an entry may commit only if they show that a
-//! majority has it. The leader records each response here before openraft sees it, so the check
-//! never lags behind openraft.
+//! The indexes are used to double-check that openraft commits an entry only if a majority has it.
+//! The leader records each response here before openraft sees it, so the indexes are never older
+//! than openraft's own.
 //!
 //! This module also tracks which entries the snapshot on disk covers.
 
@@ -38,9 +38,9 @@ struct MatchTable {
 struct SnapshotProgress {
     /// The index of the snapshot's last entry plus one, or 0 if there is no snapshot.
     end_index: u64,
-    /// Whether a leader has begun to send a snapshot since this process started. From then on, a
-    /// purge (removal of old log entries) waits until the snapshot on disk covers the entries. The
-    /// wait is needed because openraft may request the purge before it installs the snapshot.
+    /// Whether a leader has begun to send a snapshot since this process started. If so, a purge of
+    /// old log entries must wait until the snapshot on disk covers them. openraft may request the
+    /// purge before it has installed the snapshot.
     has_begun_receiving: bool,
     /// Whether a received snapshot could not be installed.
     has_install_failed: bool,
@@ -110,9 +110,9 @@ impl MatchIndexes {
         self.table.lock().members = members;
     }
 
-    /// Checks that a majority has an entry that is about to be committed. Only the leader can check
-    /// this, so the check always succeeds on other nodes. `members` is the latest membership in
-    /// this node's log.
+    /// Checks that a majority has an entry that is about to be committed. Always succeeds on a node
+    /// that is not the leader. `members` is the latest membership in this node's log; if it is
+    /// `None`, the applied membership is used.
     pub fn check_commit(
         &self,
         committed: EntryId,
@@ -168,9 +168,8 @@ impl MatchIndexes {
             }
         };
 
-        // Take the `voters.len() / 2 + 1` newest times, which form a majority, and return the
-        // oldest of them. Each voter in that majority has confirmed the ballot at that time or
-        // later.
+        // The `voters.len() / 2 + 1` newest times belong to a majority. Return the oldest of them,
+        // because that whole majority has confirmed the ballot at that time or later.
         let majority_acked_at = |voters: &BTreeSet<u64>| {
             let mut times: Vec<_> = voters.iter().filter_map(|node| acked_at(*node)).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));

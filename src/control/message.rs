@@ -206,7 +206,7 @@ pub enum Role {
     /// A follower that is a voter.
     Voter,
     Learner,
-    /// Raft has stopped, and the process is about to exit.
+    /// Raft has shut down, or has stopped with a fatal error.
     Ended,
 }
 

@@ -76,17 +76,18 @@ fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
 }
 
 /// Reads the control directory without changing it. Fails with `Corrupt` if the directory is
-/// damaged or outdated. It is outdated if it has the `OUTDATED_MARKER`, or if its log ends before
-/// the last entry in the separately stored [copy] of the control state.
+/// damaged or has the `OUTDATED_MARKER`.
+///
+/// Also fails with `Corrupt` if the log has lost applied entries. The backup [copy] of the Raft
+/// state machine, which is stored next to the directory, reveals such a loss.
 fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     if is_outdated(dir)? {
         let reason = "it is older than the stored data, which has buckets that it does not know";
         return Err(corrupt_directory_error(reason));
     }
 
-    // Read the copy before the journal (the files of the Raft log). A running node keeps updating
-    // both. If the copy were read last, it could include entries that were appended after the
-    // journal was read, and those entries would seem to be lost.
+    // Read the copy before the log, because a running node keeps updating both. A copy that was
+    // read later could be ahead of the log, which would then seem to have lost entries.
     let disk = FsDisk::new(dir.to_owned());
     let copy_last_entry = match recovery::read_owner(&disk)? {
         Some((cluster, _)) => copy::read(dir, cluster).and_then(|copy| copy.last_entry),
@@ -131,9 +132,9 @@ fn corrupt_directory_error(reason: impl Into<String>) -> JournalError {
 }
 
 impl ControlFiles {
-    /// Returns the control state after all entries of the log. This includes entries that are not
-    /// known to be committed, because the other voters may have committed them without this node
-    /// learning of it.
+    /// Returns the state after applying all entries of the log. Entries that are not known to be
+    /// committed are applied too, because the other voters may have committed them without telling
+    /// this node.
     fn state(&self) -> State {
         let mut snapshot = self.snapshot.clone();
         let next_index = index_after(snapshot.last_entry);
@@ -228,8 +229,8 @@ pub async fn request_status(
 }
 
 /// Whether a peer confirms that it is barred from voting because it has lost data. Returns false if
-/// the peer does not respond. That is the safe default: the peer then counts as a working voter,
-/// which can at worst prevent a recovery.
+/// the peer does not respond. That is safe, because wrongly counting the peer as a working voter
+/// can at worst prevent a recovery.
 pub async fn confirms_lost_vote(
     transport: &dyn RaftTransport,
     peer: NodeId,
@@ -289,10 +290,9 @@ pub fn recover(
     let mut state = files.state();
     let random_id = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
 
-    // Another node's log may be longer than this node's, and the new group discards the extra
-    // entries. Record a random id in the state's history of the log, at the first index after this
-    // node's log. A node with extra entries lacks that id, and can thus detect that its log has
-    // diverged.
+    // The state divides the log into branches, each with a random id. Start a new branch after this
+    // node's last entry. A node with further entries, which the new group discards, then sees a
+    // different id there and detects that its log has diverged.
     state.add_to_history(index_after(files.last_entry()), Some(random_id));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {
@@ -316,9 +316,11 @@ pub fn recover(
     replace_directory(dir, quarantine_dir, identity, &start_snapshot)
 }
 
-/// Replaces a damaged control directory, and returns a description of each loss. A single node
-/// retains every readable entry. A node with peers loses nothing, because its peers resend the
-/// missing entries. The damaged files are moved to `quarantine_dir`.
+/// Replaces a damaged control directory, and moves the damaged files to `quarantine_dir`. Returns
+/// descriptions of the data that was lost.
+///
+/// In a single-node cluster, every readable entry is kept. In a larger cluster nothing is lost,
+/// because the peers resend the missing entries.
 ///
 /// `read_evidence` reads the node's data. It is called only if entries are lost.
 pub fn repair_accepting_loss(

@@ -4,9 +4,9 @@
 //! A separate thread writes the file, so a slow disk blocks no async thread. Only one write runs at
 //! a time.
 //!
-//! An older snapshot never replaces a newer one. That could otherwise happen if a snapshot from the
-//! leader is stored while a local snapshot still waits to be written. The log is then already
-//! purged up to the leader's snapshot, so the entries between the two would be lost.
+//! An older snapshot never replaces a newer one. Without this rule, a delayed local snapshot could
+//! overwrite a newer one from the leader. The entries between the two would be lost, because the
+//! log is already purged up to the leader's snapshot.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -7,14 +7,13 @@ use ringfort_base::limits::RUNTIME_HEARTBEAT_INTERVAL;
 use ringfort_base::tasks::request_queue;
 use ringfort_base::{flight, tick};
 
-/// Starts a thread that spawns a heartbeat task at each interval. It also moves requests that are
-/// queued behind a blocked task to other threads.
+/// Starts a thread that spawns a heartbeat task at each interval. The thread also moves requests
+/// that are queued behind a blocked task to other threads.
 ///
-/// A tokio timer cannot replace this thread, because only one runtime thread at a time drives
-/// tokio's timers. If a task blocks that runtime thread, the idle runtime threads keep sleeping and
-/// no timer fires. The heartbeats would stop, and the supervisor would wrongly suspect a deadlock.
-/// In contrast, spawning a task from outside the runtime wakes an idle runtime thread, which then
-/// drives the timers.
+/// A tokio timer would not work here. Only one runtime thread at a time drives the timers, so no
+/// timer fires while a task blocks that thread and the others sleep. The supervisor would then
+/// wrongly suspect a deadlock. Spawning a task from outside the runtime wakes a sleeping thread,
+/// which takes over the timers.
 pub(super) fn start() -> io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
     let heartbeat_loop = move || {

@@ -1,12 +1,15 @@
-//! The launcher is the first process of `ringfort run`. It chooses which release to run: this
-//! program (`ProgramChoice::Installed`), or a release that an upgrade has stored. It chooses again
-//! after each upgrade. A release runs as two processes: a worker, and a supervisor that restarts
-//! the worker after a crash.
+//! The launcher is the first process of `ringfort run`. At the start and after each upgrade, it
+//! chooses which release to run: this program (`ProgramChoice::Installed`), or a release that an
+//! upgrade has stored.
+//!
+//! A release runs as a worker process, and a supervisor that restarts the worker after a crash. To
+//! start its own release, the launcher acts as the supervisor. To start any other release, it
+//! spawns that release's supervisor as a child process.
 //!
 //! A new release starts on probation: it must pass a series of health checks. The launcher runs
-//! these checks, so that a release never validates itself. If the new release's supervisor keeps
-//! crashing, the launcher starts the previous release. Once a rollback is no longer possible, the
-//! launcher replaces itself with the new release's program through `exec` ([`takeover`]).
+//! them, so that a release never validates itself. If the probation fails or the new supervisor
+//! keeps crashing, the launcher rolls back to the previous release. Once a rollback is no longer
+//! possible, the launcher replaces itself with the new release through `exec` ([`takeover`]).
 
 use std::ffi::OsString;
 use std::io;
@@ -70,9 +73,8 @@ struct Launcher {
     control_socket: PathBuf,
     log_filter: String,
     arguments: Vec<OsString>,
-    /// Identifies the socket pair over which a worker process passes its listening sockets to the
-    /// next worker. Every child process receives this value in the environment variable
-    /// `handover::SOCKET_PAIR_ENV`.
+    /// The value of `handover::SOCKET_PAIR_ENV` for child processes. It identifies the socket pair
+    /// over which a worker process passes its listening sockets to the next worker.
     handover_env_value: Option<String>,
     signals: Signals,
     /// A release whose program cannot be executed.
@@ -86,9 +88,9 @@ struct Launcher {
 /// Fails with [`Exit::Denied`] if another user owns the data directory. Call this function before
 /// [`run`], which executes programs from that directory.
 pub fn check_data_dir_owner(data_dir: &Path) -> Result<(), Failure> {
-    // Create the directory now, so that no other user can create it after the check. Only a wrong
-    // owner is an error here. Any other problem is left to the worker process, which will hit it
-    // too and write a crash report.
+    // Create the directory now, so that no other user can create it after the check. Errors other
+    // than a wrong owner are ignored: the worker process will hit them too, and write a crash
+    // report.
     let check_result = if data_dir::create_private_dir(data_dir).is_ok() {
         data_dir::verify_and_restrict(data_dir)
     } else {
@@ -260,9 +262,11 @@ impl Launcher {
         self.failed_takeover_release = Some(release);
     }
 
-    /// Chooses the release to start. A release on probation (a `Trial`) may start only a limited
-    /// number of times, so each start is counted in the `Slots` file. If that file cannot be
-    /// written, the limit cannot be enforced, and the previous release is chosen.
+    /// Chooses the release to start.
+    ///
+    /// A release on probation (a `Trial`) may start only a limited number of times, so each start
+    /// is counted in the `Slots` file. If the count cannot be written, the previous release is
+    /// chosen instead.
     fn choose_release(&self) -> ProgramChoice {
         let mut slots = Slots::read(&self.data_dir);
         let stored_slots = slots.clone();
@@ -323,9 +327,8 @@ impl Launcher {
             .args(&self.arguments)
             .envs(self.handover_env_vars())
             .env(LAUNCHER_RELEASE_VAR, release::own());
-        // The new supervisor must send keep-alives to systemd's watchdog. It would send none if
-        // `WATCHDOG_PID` named the launcher, so remove that variable. During the probation, the
-        // launcher sends keep-alives too.
+        // Remove `WATCHDOG_PID`. If it named the launcher, the new supervisor would send no
+        // keep-alives to systemd's watchdog, and the launcher sends them only during the probation.
         command
             .env(LAUNCHER_PID_ENV, std::process::id().to_string())
             .env_remove("WATCHDOG_PID");
@@ -415,9 +418,9 @@ impl Launcher {
         }
     }
 
-    /// Handles the crash of a release's supervisor. Normally the release restarts after a delay. A
-    /// crash loop causes a rollback to the previous release. If no rollback is allowed, the
-    /// launcher exits.
+    /// Handles the crash of a release's supervisor. Normally the release restarts after a delay. In
+    /// a crash loop, the launcher rolls back to the previous release, or exits if no rollback is
+    /// allowed.
     async fn handle_crash(
         &mut self,
         status: ExitStatus,

@@ -23,9 +23,8 @@ pub(super) fn run(config: &Config) -> Result<u8, Failure> {
     let (control_state, _) = recover::read_state(&config.data_dir().join("control"))
         .map_err(|error| to_read_failure("the settings", &error))?;
 
-    // The launcher (the node's first process) may run an older release than the rest of the node.
-    // When it starts a release that an upgrade has installed, it puts its own version in this
-    // variable. The variable is unset if the whole node runs the launcher's executable.
+    // The worker process that starts this check passes the release of the launcher (the node's
+    // first process) in this variable. The launcher may be older than the rest of the node.
     let launcher_release = std::env::var(LAUNCHER_RELEASE_VAR).ok();
     match preflight::check(&control_state, launcher_release.as_deref()) {
         Ok(()) => Ok(Exit::Ok.code()),

@@ -1,7 +1,8 @@
 //! Reloads the configuration on SIGHUP or `ringfort config reload`. A reload first reads and
-//! validates everything. If anything is invalid, the old configuration stays active. If the node
-//! has issued its own TLS certificate, this module also checks that certificate periodically,
-//! because addresses change and certificates expire.
+//! validates everything. If anything is invalid, the old configuration stays active.
+//!
+//! This module also renews a TLS certificate that the node has issued itself, when the certificate
+//! nears its expiry or the node's addresses change.
 
 use std::time::Duration;
 
@@ -281,10 +282,11 @@ impl Reloader {
         }
     }
 
-    /// Returns a certificate to start with after `certificate_for` has failed with `error`. A
-    /// certificate that the operator supplies is returned even if it has expired. Without such a
-    /// certificate, `error` means that the node could not issue its own, for example on a full disk
-    /// or without the CA key. The last issued certificate is then returned, if it is still valid.
+    /// Returns a certificate to start with after `certificate_for` has failed with `error`:
+    ///
+    /// - If the operator supplies a certificate, returns it even if it has expired.
+    /// - Otherwise the node has failed to issue its own, for example on a full disk or without the
+    ///   CA key. Returns the last issued certificate, if it is still valid.
     fn fallback_certificate(&self, error: &ApplyError) -> Option<ServerCertificate> {
         if let Some(files) = customer_cert_files(&self.active_config).ok()? {
             let server_cert = certificate::load_customer_certificate_ignoring_dates(&files).ok()?;

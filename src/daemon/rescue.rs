@@ -1,7 +1,9 @@
-//! Runs the rescue console, a web console for diagnosis. If the node's worker process fails at
-//! every start, the supervisor (the parent process) starts this console instead, with the same
-//! binary and arguments. The console listens on the worker's addresses, and does not open the
-//! store. It exits on a stop signal, or when an admin requests another start of the worker.
+//! Runs the rescue console, a web console for diagnosing a node whose worker process fails at every
+//! start. The supervisor (the parent process) starts it in place of the worker, with the same
+//! binary and arguments.
+//!
+//! The console listens on the worker's addresses, and does not open the store. It exits on a stop
+//! signal, or when an admin requests another start of the worker.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -145,10 +145,11 @@ impl ActivityCollector {
             .collect();
         partitions_by_node.entry(local_node).or_default();
 
-        // For each partition, choose one owner (replica node) to report the partition's bucket
-        // sizes. A bucket with `n` replicas is stored on the first `n` owners, so only the first
-        // `min_replica_count` owners store every bucket. Choose this node if it is one of those.
-        // Otherwise, choose the first live owner.
+        // For each partition, choose one owner (replica node) to report its bucket sizes. Prefer
+        // this node if it stores every bucket, and otherwise take the first live owner.
+        //
+        // A bucket with `n` replicas is stored on the first `n` owners, so only the first
+        // `min_replica_count` owners store every bucket.
         let min_replica_count = self
             .control
             .state()

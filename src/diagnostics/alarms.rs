@@ -188,7 +188,8 @@ impl Alarms {
     }
 
     /// Returns the current alarms, including those that peers announce about themselves by gossip.
-    /// The most severe alarms come first, but each alarm precedes the alarms that it causes.
+    /// Each root cause is followed by the alarms that it causes, and these groups are ordered by
+    /// their worst severity.
     pub fn list(&self) -> Vec<Alarm> {
         self.merge_shared_alarms(self.unmerged_alarms())
     }
@@ -200,10 +201,9 @@ impl Alarms {
         self.merge_shared_alarms(self.fetch_alarm_details(self.unmerged_alarms()).await)
     }
 
-    /// Lists the alarms for the cluster's health summary (the verdict). Some alarm codes, such as
-    /// `access_refused`, do not identify the affected resource or the cause. If an alarm has such a
-    /// code, returns `list_with_causes`. Otherwise, returns `list`, which sends no requests to
-    /// peers.
+    /// Lists the alarms for the cluster's health summary (the verdict). Requests details from peers
+    /// only if an alarm's code does not identify the cause or the affected resource, as with
+    /// `access_refused`.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
         if alarms
@@ -793,10 +793,9 @@ impl Alarms {
 }
 
 impl AllAlarms {
-    /// Removes false `member_vanished` alarms, and the `member_down` alarms that follow from them.
-    /// Node A raises `member_vanished` when node B suddenly stops responding to it. The alarm is
-    /// false if B has just answered this node's request for alarms: B is alive, and only the link
-    /// from A to B is broken.
+    /// Removes the `member_vanished` alarms about nodes that have just responded to the request for
+    /// alarms, and the `member_down` alarms that follow from them. Such a node is alive, and is
+    /// only unreachable for the node that raised the alarm.
     fn remove_false_vanished_alarms(&mut self) {
         let errors_by_node = &self.errors_by_node;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {

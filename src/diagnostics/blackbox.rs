@@ -59,8 +59,8 @@ const BOX_SMALL_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 const HOLDER_COUNT: usize = 2;
 /// The maximum number of bytes of one log that are sent to a holder per [`SEND_INTERVAL`].
 const BATCH_BYTES_MAX: usize = 256 * 1024;
-/// The pause between two batches. In a sudden crash, the holders miss only the lines of the last
-/// interval.
+/// The pause between two batches. If this node crashes, a holder that had caught up misses only the
+/// lines of the last interval.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum backlog per log that is sent to a new or lagging holder. Older lines are skipped, so
 /// that the holder receives the last minutes instead of weeks of history.
@@ -100,8 +100,9 @@ struct OpenCopy {
 /// How much of one log has been sent to one holder.
 #[derive(Debug, Clone, Copy, Default)]
 struct SendProgress {
-    /// The next byte position to read in the local log. `None` until the holder has reported where
-    /// its copy ends.
+    /// The next byte position to read in the local log. It is not a timestamp, because a wrong
+    /// clock can put timestamps out of order. `None` until the holder has reported where its copy
+    /// ends.
     position: Option<u64>,
     /// The earliest time for a retry after a failed send.
     retry_at: Option<Instant>,
@@ -393,15 +394,14 @@ fn is_new_timestamp(timestamp: u64, last_timestamp: u64) -> bool {
 }
 
 /// Returns the byte position in the local log at which to resume sending. `last_timestamp` is the
-/// timestamp of the holder's last line. After this lookup, the sender tracks its progress by byte
-/// position and not by timestamp, because a wrong clock can put timestamps out of order.
+/// timestamp of the holder's last line, or `None` if its copy is empty.
 fn resume_position(reader: &Reader, last_timestamp: Option<u64>) -> io::Result<u64> {
     let Some(last_timestamp) = last_timestamp else {
         return Ok(0);
     };
 
-    // The first pass searches for the line with exactly `last_timestamp`. A power cut may have
-    // removed that line from the local log. The second pass then finds the latest line before it.
+    // First search for the line with exactly `last_timestamp`. If a power cut removed it from the
+    // local log, search for the latest line before it.
     for since in [last_timestamp, 0] {
         let query = PageQuery {
             since,
@@ -494,8 +494,8 @@ fn evict_oldest_box(peers_dir: &Path, protected_node: NodeId) -> Option<NodeId> 
     Some(oldest_box_node)
 }
 
-/// Returns the nodes that store copies of the logs of `local_node`. They are the next two partition
-/// owners after `local_node` in id order, except that nodes in other zones are preferred.
+/// Returns up to two nodes that store copies of the logs of `local_node`. Only nodes that own
+/// partitions are eligible, and those in other zones are preferred.
 pub(super) fn holders(local_node: NodeId, state: &State) -> Vec<NodeId> {
     let owns_partitions = |node: &NodeId| state.layout.contains_node(*node);
     let members = state

@@ -1,6 +1,6 @@
-//! Creates diagnostics bundles. A bundle is a ZIP file with the state of the whole cluster, for
-//! support staff who cannot reach the site. Any machine can create one, and it also covers machines
-//! that are down. Bundles exist only in memory, so they can be created even if the disk is full.
+//! Creates diagnostics bundles. A bundle is a ZIP file with the state of the whole cluster,
+//! including machines that are down. It is meant for support staff who cannot reach the site. Any
+//! machine can create one, even with a full disk, because bundles exist only in memory.
 //!
 //! A bundle consists of JSON documents, called parts (`CollectedPart`). Each part is produced by
 //! its own future (`Collector`) with its own deadline, so one failure does not stop the others.
@@ -77,8 +77,9 @@ pub(crate) const SUMMARY_DOCUMENT: &str = "summary";
 const PART_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much history a bundle covers.
 const BUNDLE_SPAN: Duration = Duration::from_secs(3 * 24 * 3600);
-/// The maximum total size of the log lines in a bundle. The limit is low because a bundle contains
-/// each line three times (as JSON, as plain text and in the HTML report), and is built in memory.
+/// Collection of the log stops once its lines reach this total size. The limit is low because a
+/// bundle is built in memory and contains each line three times: as JSON, as plain text and in the
+/// HTML report.
 const BUNDLE_LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 const BUNDLE_BYTES_MAX: usize = 100 * 1024 * 1024;
 /// The size limit of a small bundle. Most mail servers accept an attachment of this size, even with
@@ -243,8 +244,8 @@ pub struct Bundles {
     summaries: Arc<SummaryCollector>,
     recent_bundles: Mutex<VecDeque<Arc<Bundle>>>,
     creation_lock: tokio::sync::Mutex<()>,
-    /// Guards a local file that buffers audit entries about bundles while the audit log is not
-    /// writable. See [`history`].
+    /// Guards the local file that holds audit entries about bundles until the audit log is writable
+    /// again. See [`history`].
     history_lock: Mutex<()>,
     /// Whether that local file may hold pending audit entries. It starts as true, because the file
     /// has not been read yet.
@@ -524,8 +525,9 @@ impl Bundles {
         Ok(json!({ "machines": machines.collect::<Vec<_>>() }))
     }
 
-    /// Collects the end of the merged log of all machines. It reads whole pages, so it may return
-    /// more than `count_max` lines.
+    /// Collects the end of the merged log of all machines. Stops after `count_max` lines, or
+    /// earlier at a size or time limit. It reads whole pages, so the last page may exceed these
+    /// limits.
     async fn collect_log(&self, count_max: usize) -> Result<Value, CollectError> {
         let mut pages = Vec::new();
         let mut line_count = 0;

@@ -348,8 +348,9 @@ impl Contacts {
         servers.into_iter().map(to_contact).collect()
     }
 
-    /// Connects once to each server that `may_call` allows. Skips loopback addresses, because a
-    /// local server need not run on every machine. Returns a summary for the operator.
+    /// Tests the connection to each server that the allow list `may_call` permits. Skips loopback
+    /// addresses, because a local server need not run on every machine. Returns a summary for the
+    /// operator.
     pub(crate) async fn probe_all(&self, settings: &Settings) -> Result<String, ProbeError> {
         if settings
             .config

@@ -58,9 +58,8 @@ const PANIC_REPORTS_PER_MINUTE: usize = 3;
 const PANIC_CAUSES_MAX: usize = 64;
 /// The retry interval for undelivered reports.
 const CRASH_DELIVERY_INTERVAL: Duration = Duration::from_secs(15);
-/// How often the peer list is checked for changes. The [`crash_sender`] process reads this list to
-/// find the recipients of a report. The list is also checked whenever the cluster's configuration
-/// changes.
+/// How often the peer list is checked for changes, in addition to the check after each change of
+/// the cluster's configuration. The list tells the [`crash_sender`] process where to send reports.
 const PEER_LIST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const PANIC_WINDOW: Duration = Duration::from_secs(60);
@@ -118,8 +117,8 @@ pub struct CrashReports {
     stopping: ShutdownSignal,
     peer_exits: Arc<PeerExits>,
     timeline: Arc<Timeline>,
-    /// Counts how often each reported failure of the app (the customer's deployed code) has
-    /// recurred. An entry is removed when its count is final.
+    /// The repeat count of each reported failure of the customer's app. An entry is removed once
+    /// its count can no longer rise.
     tracked_repeats: Mutex<BTreeMap<CrashId, TrackedRepeats>>,
 }
 
@@ -333,9 +332,9 @@ impl CrashReports {
 
         let mut delivered_copies = 0;
         match read_task.await {
-            // This report is about another node id, and peers accept only reports about the sender.
-            // Treat it as delivered, to stop the retries. Earlier releases wrote an invalid node id
-            // into a report if the identity file was missing.
+            // Peers reject a report that is not about the sender, so treat it as delivered to stop
+            // the retries. Earlier releases wrote such reports, with an invalid node id, if the
+            // identity file was missing.
             Ok(Some(report)) if report.node != self.cluster.identity.node => {
                 delivered_copies = copies_needed
             }

@@ -138,9 +138,8 @@ impl DamageTally {
         self.unreadable_parts
             .extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
 
-        // `Loss::of_gaps` reports the gaps (ranges of lost keys) only for buckets that `state`
-        // knows. If the cluster's configuration is damaged, `state` knows no buckets, and the gaps
-        // would go unreported. Add a general note in that case.
+        // A gap is a range of lost keys, and `Loss::of_gaps` reports only those in known buckets.
+        // If the cluster's configuration is damaged, no buckets are known, so add a general note.
         if state.buckets.is_empty() && !gaps.is_empty() {
             self.unreadable_parts
                 .push("keys of unknown buckets".to_owned());

@@ -1,5 +1,5 @@
-//! Checks free disk space and the progress of the index (the on-disk key-value store) every half
-//! second. Writes reach the journal first, and are then applied to the index.
+//! Checks free disk space and the progress of the index every half second. The index is the on-disk
+//! key-value store, to which writes are applied after they reach the journal.
 //!
 //! The same background worker returns free memory to the operating system while the node is idle.
 
@@ -29,9 +29,8 @@ use ringfort_store::space;
 
 mod files;
 
-/// A node is idle if it receives at most this many requests between two disk checks. Health probes
-/// and metrics scrapes count as requests. An idle node releases the memory left over from an
-/// earlier burst.
+/// A node is idle if it receives at most this many requests between two disk checks. The limit is
+/// above zero because health probes and metrics scrapes count as requests.
 const IDLE_REQUESTS_MAX: u64 = 20;
 /// An idle node releases memory once per this many disk checks, which is every half minute.
 const IDLE_CHECKS_PER_RELEASE: u64 = 60;
@@ -173,7 +172,8 @@ impl DiskMonitor {
         );
     }
 
-    /// Exits if the index has failed or stalled, so that the process is restarted.
+    /// Exits if the index has failed or stalled, so that the process is restarted. After a failure,
+    /// it exits only once the disk has free space, and not during shutdown.
     fn exit_if_index_failed(&self) {
         let progress = self.store.index_progress();
         let index_dir = self.disk.dir().join("index");
@@ -190,16 +190,14 @@ impl DiskMonitor {
 
             if has_free_space && !self.stopping.has_begun() {
                 if failed_for_space {
-                    // The index failed only for lack of space. Its table files are intact, and the
-                    // journal has the remaining writes, so the next start need not check the
-                    // tables.
+                    // The next start need not check the index. It failed only for lack of space, so
+                    // its table files are intact, and the journal has the remaining writes.
                     tracing::error!(
                         reason = failure.reason,
                         "the index found no room; the process restarts"
                     );
-                    // Exit at once, without the usual exit notice to the peers. The disk has free
-                    // space again, so while sending the notice, the node would accept writes that
-                    // its failed index cannot apply.
+                    // Send no exit notice to the peers. The disk has space again, so in the
+                    // meantime the node would accept writes that its failed index cannot apply.
                     exit::die(Exit::TryAgain);
                 }
                 exit_for_index_check(&index_dir, &failure.reason);

@@ -1,7 +1,8 @@
-//! Saves histories to disk. A *history* is a set of recorded measurements. It is held in memory,
-//! and saved to a file in the directory `blackbox` so that it survives a restart. There are three:
-//! the metrics for the console's charts ([`series`]), the request outcomes ([`trends`]) and the
-//! [`availability`].
+//! Saves histories to disk. A *history* is a set of measurements that is held in memory, and saved
+//! in the directory `blackbox` to survive a restart. There are three histories:
+//! - [`series`]: the metrics for the console's charts.
+//! - [`trends`]: the outcomes of requests.
+//! - [`availability`]: when all data could be read and written.
 //!
 //! A history is used only for diagnosis. Its file is therefore not fsynced, and a new history
 //! starts if the file is unreadable.

@@ -1,7 +1,7 @@
 //! Searches the logs of all nodes and merges the lines in causal order. Any node can run a search.
 //!
-//! Other nodes store copies of each node's black box (its directory of diagnostic files). The lines
-//! of an unresponsive node are read from such a copy, and are marked as copied.
+//! Other nodes store a copy of each node's logs, called its *black box*. If a node does not
+//! respond, its lines are read from such a copy, and the result names the node that supplied them.
 //!
 //! A line's [`LineKey`] is its position in the merged order: timestamp, node and sequence number.
 
@@ -52,7 +52,8 @@ pub struct LogQuery {
     pub search: LineSearch,
     /// Selects only lines after this key, beginning with the oldest.
     pub after: Option<LineKey>,
-    /// Selects only lines before this key, beginning with the newest.
+    /// Selects only lines before this key. Unless `after` is set, the search begins with the
+    /// newest.
     pub before: Option<LineKey>,
     pub lines_max: usize,
 }
@@ -140,7 +141,7 @@ pub struct LogPage {
 struct NodeLines {
     node: NodeId,
     matches: LinesResponse,
-    /// The node whose copy of the black box supplied the lines.
+    /// The node that supplied the lines instead of `node`, from the black box that it stores.
     box_holder: Option<NodeId>,
     /// Why the node itself did not supply the lines.
     failure: Option<&'static str>,
@@ -202,8 +203,8 @@ impl LogSearch {
         nodes
     }
 
-    /// Fetches the lines of one node, from the node itself or else from the most recent copy of its
-    /// black box.
+    /// Fetches the lines of one node, from the node itself or else from its most up-to-date black
+    /// box.
     async fn lines_of(&self, node: NodeId, mut request: LinesRequest) -> NodeLines {
         let failure = match self
             .cluster
@@ -226,7 +227,7 @@ impl LogSearch {
             Err(reason) => reason,
         };
 
-        // The node did not return its lines, so search the copies of its black box.
+        // The node did not return its lines, so search the copies on other nodes.
         request.source_node = Some(node);
         let responses = self
             .cluster
@@ -347,9 +348,9 @@ impl LogSearch {
         }
     }
 
-    /// Changes a log level temporarily, on one node or on all. The change is first recorded in the
-    /// audit log. If that fails, the change is refused, except for a caller on the local control
-    /// socket. That caller may need the logs to find out why the audit log fails.
+    /// Changes a log level temporarily, on one node or on all. Fails if the change cannot be
+    /// recorded in the audit log, unless the caller uses the local control socket. Such a caller
+    /// may need the logs to find out why the audit log fails.
     ///
     /// Returns the nodes that did not apply the level, each with its reason. An error means that
     /// nothing was changed.
@@ -517,7 +518,7 @@ impl LogFollower {
         }
     }
 
-    /// Returns the lines logged since the last call.
+    /// Returns the next lines after those already returned, at most one page for each node.
     pub async fn next_page(&mut self, search: &LogSearch) -> LogPage {
         let nodes = search.nodes_to_query(self.query.node);
 
@@ -556,10 +557,9 @@ impl LogFollower {
                 *position = LineKey::first_at(last_key_in_log.stamp);
             }
 
-            // Clear `stopped_at`, the timestamp at which a node's search ended early. If it is set,
-            // the merge withholds every node's lines after that time, so that one shared cursor
-            // skips no line. A follower does not need this, because it has a position for each
-            // node.
+            // If a node's search ended early at `stopped_at`, the merge would withhold all nodes'
+            // later lines, so that a shared cursor skips none. Disable that, because a follower has
+            // a separate position for each node.
             matches.stopped_at = None;
         }
 

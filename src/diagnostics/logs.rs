@@ -193,7 +193,7 @@ pub struct DroppedLineCounts {
     /// Lines dropped because one call site logged too much.
     #[serde(rename = "flooded")]
     pub rate_limited_count: u64,
-    /// Lines dropped because the queue or the disk was full.
+    /// Lines that did not reach the log file, for example because the queue or the disk was full.
     #[serde(rename = "lost")]
     pub lost_count: u64,
     /// Lines that were not shown on standard error, because nobody reads it.
@@ -233,14 +233,13 @@ pub(crate) fn to_blobs(lines: Vec<Line>) -> Vec<Blob> {
     Vec::from_iter(lines.into_iter().map(|line| Blob(line.bytes.into())))
 }
 
-/// Returns the highest HLC timestamp to include in a search that has no end time. The limit is
-/// slightly after the current time, so it excludes lines that were written while a clock was ahead.
-/// Returns `u64::MAX` (no limit) if `since_ms` is itself after the limit, or if the current time is
-/// implausibly early.
+/// Returns the upper bound on HLC timestamps for a search that has no end time. The bound is
+/// shortly after the current time, to exclude lines written while a clock was ahead. There is no
+/// bound (`u64::MAX`) if the search starts after it, or if the current time is implausibly early.
 ///
-/// When searching a copy of another node's log, pass the copy's last timestamp as
-/// `copy_last_stamp`. The limit is raised to include that timestamp even if it is in the future,
-/// because the other node's clock may have been ahead until that node stopped.
+/// When searching a copy of another node's log, pass its last timestamp as `copy_last_stamp`. The
+/// bound then covers the whole copy, because that node's clock may have been ahead until it
+/// stopped.
 pub(super) fn open_ended_search_limit(since_ms: u64, copy_last_stamp: Option<Stamp>) -> u64 {
     let latest_ms = dates::latest_plausible_ms(
         WallTime::now()
@@ -340,9 +339,8 @@ impl Logs {
     /// Ends the temporary levels that have expired.
     fn expire_temporary_levels(&self) {
         let now = WallTime::now();
-        // A level ends if its end time has passed. It also ends if its end time is further away
-        // than the longest allowed duration, because such a time was computed while the clock was
-        // ahead.
+        // Also end a level whose end time is further away than the longest allowed duration. That
+        // level was set while the clock was ahead.
         let valid_end_times = now + Duration::from_millis(1)
             ..=now + LOG_LEVEL_DURATION_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
 
@@ -377,7 +375,8 @@ impl Logs {
         next(update.unwrap_or_else(|last| last))
     }
 
-    /// Merges an HLC timestamp from another node, so that later local timestamps are higher.
+    /// Advances the HLC to `stamp`, so that later local timestamps are higher. Ignores a `stamp`
+    /// that is implausibly far in the future.
     pub fn observe_stamp(&self, stamp: Stamp) {
         let wall_ms = WallTime::now().as_millis();
         let _unchanged =
@@ -596,9 +595,9 @@ impl FilterState {
     }
 }
 
-/// If this process's standard error is systemd's journal, returns an environment variable (name and
-/// value) for a child process. The variable makes the child treat `pipe` as the journal, and format
-/// its lines accordingly.
+/// Returns the environment variable that makes a child process format its lines for systemd's
+/// journal when it writes them to `pipe`. Returns `None` if this process's own standard error is
+/// not the journal.
 pub fn journal_env_for_pipe(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     let stat = rustix::fs::fstat(pipe).ok()?;
     if !is_journal(&std::io::stderr()) {
@@ -775,9 +774,9 @@ impl Appender {
         }
     }
 
-    /// Copies the new lines of the supervisor (the parent process) into this log. They are not
-    /// written to standard error, because the supervisor has already done that. Each line gets a
-    /// new timestamp, to keep the log ordered. Its original time is stored in the field `said_at`.
+    /// Copies the new lines of the supervisor (the parent process) into this log. Each line gets a
+    /// new timestamp to keep the log ordered, and keeps its original time in the field `said_at`.
+    /// The supervisor has already written the lines to standard error.
     fn copy_supervisor_log(&mut self) {
         let lines = supervisor_log::read_from(self.supervisor_log_offset);
         self.supervisor_log_offset += lines.len() as u64;

@@ -2,9 +2,9 @@
 //! permanently lost. The command runs on a stopped node (the survivor), and lets that node continue
 //! alone.
 //!
-//! The command first queries all reachable nodes. It does nothing if one of them has a newer Raft
-//! log, or if a majority can still vote. If a peer's Raft log has diverged from the survivor's, the
-//! survivor's log wins.
+//! The command first queries all reachable nodes. It does nothing if one of them is ahead of the
+//! survivor, or if a majority can still vote. If a peer's Raft log has diverged from the
+//! survivor's, recovery is allowed even with a majority, and the survivor's log wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -140,9 +140,9 @@ enum PeerResponse {
     Unresponsive(String),
 }
 
-/// Examines the node whose data directory is `data_dir`, and queries the other members. With
-/// `accept_loss`, also makes the node the only voter. Even a failed call may have changed the
-/// directory: the control journal (the Raft log on disk) may already have a new ID.
+/// Plans a recovery from the node in `data_dir`. With `accept_loss`, also carries it out, which
+/// makes the node the only voter. Even a failed call may already have given the node's Raft log a
+/// new journal ID.
 pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
     let dir = offline::lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
@@ -196,10 +196,9 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
     }))
 }
 
-/// Assigns a new ID to the control journal (the Raft log on disk). Peers remember the highest
-/// position that they have seen for each journal ID, and the recovered journal's positions restart
-/// from the beginning. Under the old ID, a peer would mistake the lower position for data loss.
-/// This node, the only voter, would then lose its right to vote.
+/// Assigns a new journal ID to the Raft log, because journal positions restart after a recovery.
+/// Peers remember the highest position seen for each ID. Under the old ID they would mistake the
+/// lower position for data loss, and this node, the only voter, would lose its vote.
 fn assign_new_journal_id(dir: &DataDir) -> std::io::Result<()> {
     let (journal_metadata, _) = DurabilityFile::open(&dir.subdir("journal"))?;
     let new_journal_state = JournalState {
@@ -581,9 +580,8 @@ async fn probe_peer(
     }
 }
 
-/// Returns whether the Raft logs of the survivor and a peer have diverged. The newer log would win
-/// an election, so it must contain every entry that the other node has already applied. If it lacks
-/// one, the logs have diverged.
+/// Returns whether the Raft logs of the survivor and a peer have diverged, meaning that the newer
+/// log lacks an entry that the other node has already applied.
 fn has_diverged_history(
     survivor: &SurvivorState,
     peer_last_entry: Option<EntryId>,

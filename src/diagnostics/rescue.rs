@@ -1,8 +1,9 @@
-//! The state of the rescue console. The server normally runs in a worker process. If the worker
-//! fails at every start, its parent process, the [`crate::supervisor`], runs the rescue console in
-//! its place. The console shows operators what happened and what to do. It does not open the store,
-//! connect to peers, or join the Raft group. It reads the data directory, and writes only its own
-//! log lines there.
+//! The state of the rescue console, which shows operators why the server fails and what to do. The
+//! server normally runs in a worker process. If the worker fails at every start, its parent
+//! process, the [`crate::supervisor`], runs the rescue console in its place.
+//!
+//! The console does not open the store for writing, connect to peers, or join the Raft group. It
+//! writes only its log lines to the data directory, unless an operator rolls back the release.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// [`RescueHandover`], the supervisor's record of the worker's failures.
 pub const RESCUE_ENV_VAR: &str = "RINGFORT_RESCUE";
 
-/// The exit status with which the console requests a new start of the worker.
+/// The exit status with which the console asks the supervisor to start the worker again.
 pub const EXIT_RETRY: Exit = Exit::TryAgain;
 
 #[derive(Debug, Clone)]

@@ -20,9 +20,8 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_runtime::settings::Settings;
 
-/// Binary keys are split into chunks of this length, and each chunk is searched for. A chunk is too
-/// long to match by chance. A chunk is also much shorter than a line of a PEM file, so some chunk
-/// still matches if a key is wrapped over several lines.
+/// Binary keys are searched for in chunks of this length. That is too long to match by chance, and
+/// short enough that some chunk is intact when a PEM file wraps the key over several lines.
 const KEY_CHUNK_BYTES: usize = 12;
 /// Text counts as a token only if at least this many characters follow the token prefix.
 const TOKEN_CHARS_MIN: usize = 40;
@@ -221,9 +220,8 @@ fn mask_with_prefix(text: &str, prefix: &str) -> String {
                 .unwrap_or(after_prefix.len()),
         );
 
-        // A prefix such as `rf_` may directly follow other characters. The text is then either a
-        // long name (`perf_…`) or a real token (`Bearer%20rf_…`). Treat it as a name if it has no
-        // capital letter after the prefix.
+        // A prefix in the middle of a word may belong to a name (`rf_` in `perf_…`) or to a real
+        // token (`Bearer%20rf_…`). Treat it as part of a name if no capital letter follows.
         let is_name = masked.ends_with(is_token_char) && !token_chars.contains(char::is_uppercase);
         let is_token = token_chars.len() >= TOKEN_CHARS_MIN && !is_name;
         masked.push_str(if is_token { "[masked token]" } else { prefix });
@@ -248,8 +246,8 @@ fn private_key_bytes(pem: &[u8]) -> Option<Vec<u8>> {
         .map(<[u8]>::to_vec)
 }
 
-/// Returns the encodings of a secret or a chunk: raw bytes, hex, base64 at each alignment, and URL
-/// encoding.
+/// Returns the encodings of a secret or a chunk: raw bytes, hex, base64 at each alignment, and
+/// percent-encoding of every byte.
 fn encodings_of(secret_bytes: &[u8]) -> Vec<Vec<u8>> {
     let hex: String = secret_bytes
         .iter()

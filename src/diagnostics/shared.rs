@@ -1,6 +1,6 @@
-//! Describes each component of the cluster's state for operators, such as the users or the stored
-//! values. The description of a component (a `Piece`) gives its consistency mechanism, purpose and
-//! size. It also says what stops working while the component is unavailable.
+//! Describes each component (`Piece`) of the cluster's state for operators, such as the users or
+//! the stored values. A description covers the component's purpose, size and consistency mechanism,
+//! and what stops working while it is unavailable.
 
 mod pieces;
 mod sizes;

@@ -1,7 +1,9 @@
-//! Builds the status summary of a site (a customer's installation). In a periodic check-in, the
-//! site sends its summary to the hub, the vendor's server that monitors all sites. Every support
-//! bundle includes the summary too. The summary has only numbers, codes, versions and function
-//! names. It has no stored data, error messages, machine names or addresses.
+//! Builds the status summary of a site (a customer's installation). The site sends it periodically
+//! to the hub, the vendor's monitoring server. That request is called a check-in. Every support
+//! bundle includes the summary too.
+//!
+//! The summary has only numbers, codes, versions and function names. It has no stored data, error
+//! messages, machine names or addresses.
 //!
 //! The hub and a site may run releases that are years apart. So never remove a field of the
 //! summary, and never change its meaning.

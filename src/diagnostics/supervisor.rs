@@ -83,8 +83,8 @@ pub async fn run(
     loop {
         let exit_code = match supervisor.run_worker().await? {
             // Roll back this machine, because the previous release may be able to read data that
-            // this release considers damaged. The reason must not be `CRASH_LOOP_PHRASE`, because
-            // that phrase would make the other machines roll back too.
+            // this release considers damaged. Do not pass `CRASH_LOOP_PHRASE` as `failure`: that
+            // text makes the other machines roll back too.
             AfterExit::Exit(code)
                 if code == Exit::BadData.code()
                     && try_roll_back(
@@ -142,8 +142,8 @@ struct Supervisor<'a> {
     early_exits: EarlyExitCounter,
     /// The last unclean exit of a worker.
     last_exit: Option<UncleanExit>,
-    /// The crash report of a refused start: the first worker exited before it locked the data
-    /// directory, and will not be restarted. The report is sent to peers before the supervisor
+    /// The crash report of a fatal startup failure: the first worker exited before it locked the
+    /// data directory, and is not restarted. The report is sent to peers before the supervisor
     /// exits.
     refused_start_report: Option<Report>,
 }
@@ -225,12 +225,12 @@ impl Supervisor<'_> {
         stop_requested: bool,
         after_exit: &AfterExit,
     ) {
-        // A start counts as refused if the worker exits before it locks the data directory, and is
-        // not restarted. A refused start is reported to peers, with two exceptions. If an earlier
-        // worker has already failed, the peers know the cause. After a `BadData` exit, the report
-        // could name the wrong node, because the data directory may hold another node's identity.
+        // Report a fatal startup failure to peers only for the first worker. After an earlier
+        // failure, they already know the cause.
         let is_first_and_never_locked =
             self.last_exit.is_none() && !watched_worker.holds_data_dir();
+        // Do not report `BadData`: the data directory may hold another node's identity, so the
+        // report could name the wrong node.
         let is_refused_start = is_first_and_never_locked
             && matches!(after_exit, AfterExit::Exit(code) if *code != Exit::BadData.code());
         let may_store_report = watched_worker.holds_data_dir()
@@ -262,8 +262,8 @@ impl Supervisor<'_> {
         };
 
         if may_store_report {
-            // Remove the run marker, a file that exists while a node runs. If it remained, the next
-            // start would take it as a sign of a crash, and report this exit again.
+            // If the run marker remained, the next start would take it as a sign of a crash and
+            // report this exit again.
             self.run_marker.remove();
             if let Some(report) = last_exit.unsent_report.take() {
                 self.start_crash_sender(&report);
@@ -280,9 +280,8 @@ impl Supervisor<'_> {
             })
     }
 
-    /// Whether the machine has rolled back from this release, for example at an operator's request
-    /// in the rescue console. The supervisor must then exit, so that the launcher (its parent,
-    /// which chooses the release) starts the previous release. Always false if there is no
+    /// Whether the machine has rolled back from this release. The supervisor must then exit, so
+    /// that its parent process, the launcher, starts the previous release. Always false without a
     /// launcher.
     fn has_rolled_back(&self) -> bool {
         std::env::var_os(LAUNCHER_RELEASE_VAR).is_some()
@@ -351,8 +350,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Starts a crash sender, a process that sends `report` to other nodes. If the sender fails,
-    /// the next worker delivers the report, provided that the report is on disk.
+    /// Starts a process that sends `report` to other nodes, unless too many are already running. If
+    /// no sender delivers a stored report, the next worker does.
     fn start_crash_sender(&mut self, report: &Report) {
         if self.crash_senders.len() >= CRASH_SENDERS_MAX {
             return;

@@ -44,9 +44,9 @@ impl Mailer {
         })
     }
 
-    /// Uploads a bundle to the URL in the setting `support_url`. Without that setting, mails the
-    /// bundle. A large bundle is split over several mails. If `part_number` is set, only that mail
-    /// is sent.
+    /// Uploads a bundle to the URL in the setting `support_url`, or mails it if that is not set.
+    /// `part_number` selects one mail of a bundle that is split over several, and is an error for
+    /// an upload.
     pub async fn send_bundle(
         &self,
         caller: &Caller,

@@ -81,9 +81,10 @@ pub struct Filter {
     pub since_ms: u64,
     /// The end of the period in Unix milliseconds, inclusive.
     pub until_ms: u64,
-    /// Selects the entries about the given node. An entry that names no node matches if the given
-    /// node is its only reporter. An alarm that several nodes may share (see
-    /// `Code::has_common_cause`) matches if the given node is among its reporters.
+    /// Selects the entries about the given node. Two further kinds of entry match:
+    /// - those that name no node and that only the given node reported;
+    /// - alarms that the given node reported and that several nodes may share
+    ///   (`Code::has_common_cause`).
     pub node: Option<NodeId>,
     pub kind: Option<String>,
     pub phrase: Phrase,
@@ -312,7 +313,7 @@ impl Timeline {
     }
 
     /// Assigns sequence numbers to the events, stores them in memory, and queues the persistent
-    /// ones for the disk. If the queue is full, the entry is dropped and counted.
+    /// ones for the disk. An entry that does not fit into the queue is dropped and counted.
     fn append_to_timeline(&self, events: Vec<Event>) {
         let node = self.cluster.identity.node;
         let incarnation = self.incarnation();
@@ -449,10 +450,10 @@ impl Timeline {
         self.fetch_merged(filter).await.view(filter)
     }
 
-    /// Fetches the entries of all nodes, page by page from newest to oldest. Stops once it has more
-    /// than `filter.limit` matches, or after [`SEARCH_TIME_MAX`]. Reads a few minutes before and
-    /// after the filter's period, so that related entries can be linked.
+    /// Fetches the entries of all nodes, page by page from newest to oldest. Stops early once it
+    /// has more than `filter.limit` matches, or after [`SEARCH_TIME_MAX`].
     async fn fetch_merged(&self, filter: &Filter) -> MergedTimeline {
+        // Widen the period at both ends, so that entries can be linked to related ones outside it.
         let since_ms = filter.since_ms.saturating_sub(TIMELINE_CAUSE_WINDOW_MS);
         let mut until_ms = filter
             .until_ms

@@ -304,9 +304,8 @@ impl SettingsTester {
             }
             "mail" => self.test_mail(settings).await,
             "support" => test_support(settings).await,
-            // If the hub (the vendor's monitoring server) is reached by mail, a successful test
-            // proves that the SMTP login works. Clear the outbox's recorded failures, which resumes
-            // any paused mail delivery.
+            // If the hub is reached by mail, a successful test proves that the SMTP login works. So
+            // clear the outbox's failures, to resume paused mail.
             "hub" if settings.hub.mail_to.is_some() => test_hub(settings)
                 .await
                 .inspect(|_| self.outbox.clear_failures()),
@@ -412,8 +411,7 @@ async fn test_support(settings: &Settings) -> Result<String, SettingsTestError> 
     test_recipients(settings, "support_mail", recipients).await
 }
 
-/// Tests the setting `hub_url`, which is the URL or the mail address of the hub (the vendor's
-/// monitoring server).
+/// Tests the setting `hub_url`: the URL or mail address of the hub, the vendor's monitoring server.
 async fn test_hub(settings: &Settings) -> Result<String, SettingsTestError> {
     if let Some(client) = settings.hub.client.clone() {
         return Ok(worker::run_blocking("trying a setting", move || Ok(client.probe())).await??);

@@ -235,9 +235,9 @@ impl Evidence<'_> {
         }
     }
 
-    /// Assesses whether requests succeed. Counts that show failures are always trusted. Counts that
-    /// show success are trusted only if the other evidence agrees. The counts can miss failures:
-    /// they lag behind alarms, and omit requests that had no valid token or could not connect.
+    /// Assesses whether requests succeed. The other evidence can make the result worse than the
+    /// request counts show, but never better. The counts can miss failures: they lag behind alarms,
+    /// and omit requests that had no valid token or could not connect.
     fn assess_requests(&self) -> Assessment {
         let has_alarm = |code| self.alarms.iter().any(|alarm| alarm.code == code);
         let unknown_assessment = || {
@@ -411,10 +411,9 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
         ),
     };
 
-    // Decide whether `worst_change` concerns background work. The app's calls to external servers
-    // or to buckets may instead come from a request handler that catches their errors. So these
-    // calls count as background work only if their failure or slowdown has affected other
-    // components.
+    // The app's calls to external servers or buckets may come from a request handler that catches
+    // their errors. So they count as background work only if their failure or slowdown has affected
+    // other components.
     let is_background_work = worst_change.is_some_and(|change| {
         !(change.series.kind == SeriesKind::Server || change.series.is_sent_by_app())
             || !change.effects.is_empty()

@@ -1,12 +1,13 @@
 //! Shares a JavaScript engine process's CPU fairly among the devices that call the app.
 //!
-//! A turn is one uninterrupted run of JavaScript. Its sender is the device that made the call. A
-//! round is one iteration of the event loop.
+//! A turn is one uninterrupted run of JavaScript on behalf of a call. The device that made the call
+//! is the turn's sender. A round is one iteration of the event loop.
 //!
-//! After a long turn, the sender is paused for as long as that turn took. The pause gives other
-//! senders' calls time to finish, even if they wait for I/O. It ends early if the process has
-//! nothing else to do. A sender that uses up its CPU budget for a round with short turns is paused
-//! only until the next round.
+//! After a long turn, the sender is paused for as long as that turn took. This lets other senders'
+//! calls finish, even those that wait for I/O. The pause ends early if the process is idle.
+//!
+//! A sender whose short turns use up its CPU budget for a round is paused only until the next
+//! round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

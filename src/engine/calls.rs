@@ -23,8 +23,8 @@ use crate::{sandbox, signals};
 /// The engine's timeout for jobs (calls that do background work). It is longer than any job may
 /// run, because the node enforces the real timeout.
 const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
-/// The CPU watchdog ends a stuck process. Re-arming it costs a system call, so a turn re-arms it
-/// only after this much CPU time has been used. A process that runs jobs re-arms it on every turn.
+/// How much CPU time may be used before a turn re-arms the watchdog that ends a stuck process.
+/// Re-arming costs a system call, so only a process that runs jobs does it on every turn.
 const WATCHDOG_REARM_CPU: Duration = Duration::from_millis(50);
 /// Once a turn has used this much CPU time, buffered responses are flushed so that the turn does
 /// not delay them.
@@ -40,9 +40,8 @@ const LOG_MESSAGES_MAX: u32 = 200;
 #[derive(Default)]
 pub(crate) struct Exception {
     pub(crate) thrown: ThrownError,
-    /// The HTTP status of the nested request that caused the exception. Set only if that request
-    /// failed with a transient error, or called another method of the app that threw. The current
-    /// call is then not blamed.
+    /// The HTTP status of the nested request that caused the exception, if the failure is not the
+    /// current call's fault: a transient error, or an exception in another method of the app.
     pub(crate) upstream_status: Option<u16>,
 }
 
@@ -56,8 +55,8 @@ pub(crate) struct Call {
     log_message_count: Cell<u32>,
     /// The last error that the call passed to `console.error`.
     logged_error: RefCell<Option<Exception>>,
-    /// Set if the call was cancelled, or if it or another call of the same device exceeded a limit.
-    /// None of the call's code may run again.
+    /// Set if the call was cancelled, or if it or another call of the same device exceeded the CPU
+    /// or memory limit. None of the call's code may run again.
     is_stopped: Cell<bool>,
 }
 
@@ -198,8 +197,8 @@ impl Calls {
         self.check_limits().is_some()
     }
 
-    /// Checks for a heap overflow. If the current turn has exceeded any limit, returns the
-    /// exception to report for it.
+    /// Returns the error for the limit that the current turn has exceeded, if any. First records a
+    /// pending heap overflow as such a violation.
     fn check_limits(&mut self) -> Option<&mut ThrownError> {
         if self.heap_overflowed.take() {
             self.limit_violation
@@ -311,9 +310,9 @@ impl Calls {
         });
     }
 
-    /// Tells the node if `call_id` fails while the current turn delivers a transient error to a
-    /// different call. Both calls probably await the same promise, so that error is the likely
-    /// cause.
+    /// Call this when `call_id` fails. If the current turn delivers a transient error to a
+    /// different call, reports that error to the node as the likely cause: both calls probably
+    /// await the same promise.
     fn report_if_caused_by_other_call(&mut self, call_id: u64) {
         if self.is_delivering_error && call_id != self.current_call.id {
             self.output.send(&ToNode::SharedFailure {
@@ -450,9 +449,9 @@ impl Calls {
         let id = (u64::try_from(fires_at.as_micros()).ok()?..)
             .find(|id| !self.timers.contains_key(id))?;
 
-        // The current call normally owns the timer. But several calls can share a promise chain,
-        // such as a lock, and the chain can outlive the call that started it. So if the current
-        // call's deadline has passed, the oldest open call owns the timer.
+        // If the current call's deadline has passed, give the timer to the oldest open call. A
+        // promise chain that several calls share, such as a lock, can outlive the call that started
+        // it.
         let new_owner = if self.current_call.deadline <= now {
             self.open_calls.values().next()
         } else {
@@ -467,9 +466,8 @@ impl Calls {
         self.timers.remove(&timer_id);
     }
 
-    /// Fails the calls that have timed out, and removes and returns the timers that must fire now.
-    /// `has_deferred_turns` takes a sender id, and returns whether that device has turns waiting
-    /// behind other devices' calls.
+    /// Fails the calls that have timed out, and takes the timers that are due. `has_deferred_turns`
+    /// returns whether a sender has turns that wait behind other devices' calls.
     pub(crate) fn expire_calls_and_take_timers(
         &mut self,
         has_deferred_turns: impl Fn(Option<u64>) -> bool,

@@ -187,15 +187,15 @@ impl<'js> EventLoop<'js> {
     }
 
     /// Returns how long to wait for a message from the node, and whether the backlog is
-    /// uncontended: a deferred turn could run early without delaying another device. A call that
-    /// awaits a reply from Ringfort will need the CPU soon. So the backlog is uncontended only if
-    /// all such calls belong to devices that have deferred turns themselves.
+    /// uncontended, meaning that a deferred turn could run early without delaying another device.
     fn next_wait(&self) -> (Option<Duration>, bool) {
         let (calls, backlog) = (self.calls.borrow(), self.backlog.borrow());
         let Some(runnable_at) = backlog.next_runnable_at() else {
             return (calls.time_to_next_deadline(), false);
         };
 
+        // A call that awaits a reply from Ringfort will soon need the CPU, unless its device has
+        // deferred turns itself.
         let is_uncontended = calls
             .senders_awaiting_ringfort()
             .all(|sender| backlog.has_deferred_turns(sender));
@@ -411,9 +411,8 @@ impl<'js> EventLoop<'js> {
         }
 
         let cpu_time = self.calls.borrow_mut().end_turn();
-        // Charge the turn's CPU time to the calling device, which is paused if it has used too
-        // much. A stopped call needs no charge: once a call exceeds a limit, the device's other
-        // calls are refused anyway.
+        // Charge the turn to the calling device, which is paused if it has used too much CPU. Skip
+        // a stopped call: once a call exceeds a limit, the device's other calls are refused anyway.
         if let Some(sender_id) = call.sender_id
             && !call.is_stopped()
         {

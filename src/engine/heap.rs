@@ -1,6 +1,8 @@
-//! An allocator that counts and limits JavaScript's memory. QuickJS's own memory limit is not used:
-//! the app could catch the resulting error, and no memory would be left for a stack trace. This
-//! file also holds all other unsafe calls into QuickJS.
+//! An allocator that counts and limits JavaScript's memory, and all other unsafe calls into
+//! QuickJS.
+//!
+//! QuickJS's own memory limit is not used, because the app could catch the resulting error, and no
+//! memory would be left for a stack trace.
 #![expect(
     unsafe_code,
     reason = "rquickjs has no safe API for its allocator, array bytes and two setters"
@@ -65,8 +67,8 @@ impl Heap {
         }
     }
 
-    /// Records that a block changes from `old_bytes` to `new_bytes`, and calls `allocate`. Returns
-    /// null instead if the heap would exceed its limit plus [`HEADROOM_BYTES`]. `allocate` must
+    /// Calls `allocate` to resize a block from `old_bytes` to `new_bytes`, and counts the change.
+    /// Returns null if the heap would exceed its limit plus [`HEADROOM_BYTES`]. `allocate` must
     /// return null, or a block from [`RustAllocator`] that replaces the old block.
     fn allocate_within_limit(
         &mut self,

@@ -92,9 +92,8 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
         _ => None,
     };
 
-    // The running call is not to blame if its request to Ringfort failed with a transient error or
-    // with the code `method_failed`. That code means that the request called another method of the
-    // app, which threw. The process that ran that method has already reported the failure.
+    // Upstream errors are Ringfort's transient errors and `method_failed`. That code means that
+    // another method of the app threw, and its process has already reported the failure.
     let is_upstream_error = |status: &u16| {
         [429, 503, 504, 507].contains(status)
             || to_limited_string(get_property(value, "code")) == "method_failed"

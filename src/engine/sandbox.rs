@@ -18,8 +18,8 @@ use seccompiler::{
 
 use crate::signals;
 
-/// File descriptors from 3 up to this number are closed at startup. The few descriptors that this
-/// process inherits from the node all have low numbers.
+/// File descriptors from 3 to just below this number are closed at startup. The few descriptors
+/// that this process inherits from the node all have low numbers.
 const INHERITED_FD_MAX: i32 = 256;
 
 /// The system calls that are allowed with any arguments.

@@ -29,9 +29,8 @@ static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 /// The id of the app call whose JavaScript is running.
 pub(crate) static RUNNING_CALL_ID: AtomicU64 = AtomicU64::new(0);
 
-/// Set while a message is being written to the socket. The signal handler must then not send its
-/// copy of the stack. The node would misread those bytes as the rest of the interrupted message,
-/// which could be a response body.
+/// Set while a message is being written to the socket. The signal handler then sends nothing,
+/// because the node would misread its bytes as the rest of that message, possibly a response body.
 pub(crate) static IS_WRITING: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn install_handler() -> io::Result<()> {

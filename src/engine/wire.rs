@@ -20,8 +20,8 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// enforces the job's overall timeout.
 pub const JOB_CPU_MAX: Duration = Duration::from_secs(30);
 pub const HEAP_BYTES_MAX: usize = 128 << 20;
-/// The body size limit of the app's responses. It also applies to nested requests, which the app
-/// sends during a call, and to their replies. The largest stored value fits, even in base64.
+/// The body size limit of the app's responses, of the requests that it sends during a call (nested
+/// requests), and of their replies. The largest stored value fits, even in base64.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
 /// The size limit of a message's path and headers.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
@@ -67,9 +67,8 @@ pub enum ToEngine<'m> {
         /// What the app's manifest declares, as JSON.
         manifest_json: &'m str,
     },
-    /// An HTTP request for the app's `fetch` handler. Call ids increase with each new call.
-    /// `device` is the calling device's fleet (group) and id, and `sender` is a numeric id for that
-    /// device.
+    /// An HTTP request for the app's `fetch` handler. Call ids increase with each new call. If a
+    /// device is calling, `sender` is a numeric id for it, and `device` holds its fleet and its id.
     Fetch {
         call: u64,
         sender: Option<u64>,
@@ -136,8 +135,8 @@ pub enum ToNode<'m> {
         call: u64,
     },
     Pong,
-    /// `call` is about to fail as a direct result of an error that another call received. The two
-    /// calls may await the same promise.
+    /// `call` is about to fail, probably because of a transient error that another call received.
+    /// The two calls may await the same promise.
     SharedFailure {
         call: u64,
         /// The call that received the error.

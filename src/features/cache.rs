@@ -2,8 +2,9 @@
 //! computed. The result is served as long as they are unchanged. On a miss, one caller at a time
 //! gets a *ticket*: a signed permission to store the result.
 //!
-//! [`ringfort_proto::cache`] has the rules. The module `leases` makes the other callers wait, and
-//! the module `drops` handles explicit invalidation.
+//! [`ringfort_proto::cache`] has the rules. A ticket requires a *lease*, the exclusive right to
+//! compute a result. The module `leases` grants leases and makes the other callers wait. The module
+//! `drops` handles explicit invalidation.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -47,9 +48,8 @@ pub struct Cache {
     cluster: Arc<Cluster>,
     kv: Keys,
     leases: Mutex<Leases>,
-    /// Wakes waiting callers when a lease is released. A lease is the exclusive right to compute a
-    /// result, and is required for a ticket. A computation's id selects its `Notify`, so several
-    /// computations may share one.
+    /// Wakes waiting callers when a lease is released. The array is sharded by computation id, so
+    /// several computations may share a `Notify`.
     lease_released: [Notify; 32],
     /// The callers on this node that wait for each computation.
     wait_queues: Mutex<BTreeMap<ComputationId, Arc<leases::WaitQueue>>>,
@@ -120,9 +120,10 @@ impl Cache {
         }
     }
 
-    /// Validates a request for a result. Fails if there are too many sources, the result is its own
-    /// source, or the caller may not read a source. Also fails if the bucket is missing, or if its
-    /// kind cannot store results.
+    /// Validates a request for a result. Fails if:
+    /// - there are too many sources, or the result is its own source;
+    /// - the caller may not read a source;
+    /// - the bucket is missing, or is of a kind that cannot store results.
     pub async fn prepare_query(
         &self,
         caller: &Caller,

@@ -214,7 +214,9 @@ impl DocumentService {
         })
     }
 
-    /// Seals the history at least up to `at_ms`, if a Raft majority is reachable.
+    /// Tries to seal the history up to the current time, unless it is already sealed up to `at_ms`.
+    /// Has no effect without a Raft majority, or before this node has compared clocks with its
+    /// peers.
     async fn seal(&self, at_ms: u64) {
         let mut last_seal_request = self.last_seal_request.lock().await;
         if self.documents().sealed_until_ms >= at_ms || !self.cluster.has_waited_for_clocks() {
@@ -383,9 +385,9 @@ impl DocumentService {
             .map(drop)
     }
 
-    /// Returns the cluster's time for use in a command. First waits to learn the peers' clocks,
-    /// because this node's clock may be wrong. A wrong time would do lasting harm: every command
-    /// seals the history up to its own time.
+    /// Returns the cluster's time for a command, once this node has compared clocks with its peers.
+    /// A wrong time would do lasting harm, because every command seals the history up to its own
+    /// time.
     async fn command_time_ms(&self) -> u64 {
         while !self.cluster.has_waited_for_clocks() {
             sleep(Duration::from_millis(20)).await;

@@ -46,9 +46,8 @@ pub struct DueRowIndex {
     is_valid_row: RowFilter,
 }
 
-/// Returns whether the handler of due rows can process a row, given its key and value. Other rows
-/// are skipped even if they have a `due` field. The handler could not update that field, so they
-/// would be found due forever.
+/// Given a row's key and value, returns whether the handler can process the row. Other rows are
+/// skipped, because the handler could not update their `due` field and they would stay due forever.
 pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 
 /// Periodically searches one bucket for due rows, and runs a handler for each. Tracks the rows that
@@ -135,8 +134,8 @@ impl DueRowIndex {
         })
     }
 
-    /// Runs a search on the local index. Returns `None` while the index is being built. Blocks the
-    /// thread.
+    /// Runs a search on the local index, and removes the unavailable partitions from `search`.
+    /// Returns `None` while the index is being built. Blocks the thread.
     pub(crate) fn search_local_index(&self, search: &mut SearchRequest) -> Option<Candidates> {
         loop {
             // Search even if this node has lost some rows, so that the intact rows can be handled
@@ -253,9 +252,9 @@ impl DueRowFinder {
 
             for (key, due_ms) in rows {
                 cursor.rewind_to(due_ms);
-                // A row's primary is its first responsive replica. The primary handles the row at
-                // once, and other replicas only after a delay. This node also acts as the primary
-                // if no replica is responsive. `remote_first_owner` returns `None` in both cases.
+                // A row's primary (its first responsive replica) handles it at once, and the other
+                // replicas only after a delay. If no replica is responsive, this node acts as the
+                // primary.
                 let is_primary = self
                     .due_row_index
                     .kv

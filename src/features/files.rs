@@ -136,8 +136,8 @@ pub fn decode_stored_row(value: Option<&Sibling>) -> Result<FileMetadata, NodeEr
 /// Hashes an idempotency key with the request's intended effect, such as the file's digest. A retry
 /// gets the same operation id. A different request that reuses the key gets a new id.
 ///
-/// The written metadata is not hashed, because it differs between retries. For example, each retry
-/// of an upload has a new upload id.
+/// The metadata to be written cannot serve as `effect`, because it differs between retries. For
+/// example, each retry of an upload has a new upload id.
 fn derive_operation_id(idempotency_key: &[u8], effect: &[u8]) -> OpId {
     OpId(u128::from_le_bytes(checksum::sha256_16(&[
         idempotency_key,
@@ -385,10 +385,9 @@ impl Files {
             // Skip the write of a no-op edit, unless the edit has an id. The id must be stored, so
             // that a retry is recognised.
             if new_row == old_row && op_id.is_none() {
-                // An earlier edit may have timed out and still be in flight. An edit that undoes it
-                // looks like a no-op until the earlier edit takes effect. `read_settled` commits or
-                // aborts all pending Paxos proposals for the key, so the earlier edit cannot take
-                // effect after this call returns.
+                // An edit also looks like a no-op if it undoes an earlier edit that timed out and
+                // is still in flight. `read_settled` commits or aborts all pending Paxos proposals
+                // for the key, so the earlier edit cannot take effect afterwards.
                 if Box::pin(self.kv.strong().read_settled(&key)).await? == stored_value {
                     return Ok((old_row, new_row));
                 }

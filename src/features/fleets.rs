@@ -52,9 +52,8 @@ pub struct Fleets {
     presence: Arc<Presence>,
     files: Arc<Files>,
     permits: Arc<Permits>,
-    /// Caches verified tokens by their SHA-256. An entry also keeps the device's `Share` (its rate
-    /// limit and write quota counters) alive. A busy device's token stays cached, so its counters
-    /// are not reset between requests.
+    /// Caches verified tokens by their SHA-256. An entry also keeps the device's `Share` alive, so
+    /// a busy device's rate limit and write quota counters survive between its requests.
     verified_tokens: OnceLock<Cache<[u8; 32], Arc<VerifiedToken>>>,
     signature_check_count: AtomicU64,
 }

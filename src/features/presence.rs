@@ -89,7 +89,8 @@ struct TrackedBucket {
     last_contact_by_node: Mutex<BTreeMap<NodeId, MonotonicTime>>,
     /// When this node began to track the bucket.
     tracked_since: MonotonicTime,
-    /// The monotonic time from which this node may remove the rows of unreachable nodes.
+    /// The monotonic time from which this node may remove the rows of unreachable nodes. It is
+    /// `u64::MAX` while the roster is being loaded.
     sweep_not_before_ms: AtomicU64,
 }
 
@@ -280,9 +281,9 @@ impl Presence {
             .unwrap_or_default();
         self.record_sign_off(tracked.bucket_id, id);
 
-        // Notify the other nodes that had a row. They would otherwise learn of the deletion only
-        // after a delay, from their subscription to row changes. A node that believes its row still
-        // exists records a renewal only in memory, so a renewed id would appear offline.
+        // Notify the other nodes that had a row, because their subscriptions report the deletion
+        // only after a delay. Until a node learns of it, the node records renewals only in memory,
+        // so a renewed id would appear offline.
         let other_nodes = rows
             .iter()
             .map(|row| row.node)

@@ -68,8 +68,8 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use view::PutJobResponse;
 
-/// Each step rewrites a whole row, and the row's size is charged to the requesting device's write
-/// quota. This many bytes of the row are free of charge.
+/// The number of bytes of a row that are not charged to a device's write quota. The rest of the row
+/// is charged, because each step rewrites the whole row.
 pub const UNCHARGED_ROW_BYTES: usize = 16 << 10;
 
 pub struct Queues {
@@ -126,8 +126,8 @@ impl Queue {
     }
 }
 
-/// Checks the caller's access. The group's name is checked as if it were a key. A request without a
-/// group needs access to the whole queue.
+/// Checks the caller's access, treating the group's name as a key. A request needs access to the
+/// whole queue if it has no group or comes from the deployed app.
 pub fn check_access(
     caller: &Caller,
     need: Need,
@@ -266,9 +266,12 @@ impl Queues {
         }
     }
 
-    /// Charges the size of a large row to the calling device's write quota, because each step
-    /// rewrites the whole row. A request that reports a job as done passes the job's lease in
-    /// `completed_lease`. That request is free if the job still has this lease.
+    /// Charges a row's bytes beyond `UNCHARGED_ROW_BYTES` to the caller's write quota, because each
+    /// step rewrites the whole row. Only the quota of a single client, such as a device, is
+    /// charged.
+    ///
+    /// `completed_lease` is set if the request reports a job as done. Such a request is free if the
+    /// job still has that lease.
     pub async fn charge_row_rewrite(
         &self,
         caller: &Caller,

@@ -67,8 +67,8 @@ pub struct RegisterCounts {
     pub takeover_count: u64,
     pub save_count: u64,
     pub refused_save_count: u64,
-    /// When a save is refused, its state is kept for recovery, up to a limit per lock. This counts
-    /// the states that were deleted because of that limit.
+    /// The number of refused states that were deleted because their lock had too many. A refused
+    /// state is the data of a refused save, which is kept for recovery.
     pub evicted_state_count: u64,
     /// The register name and the monotonic time of the last refused save.
     pub last_refused_save: Option<(String, MonotonicTime)>,
@@ -243,8 +243,8 @@ impl Registers {
         )?;
         match Box::pin(self.kv.write_strong(&loaded.key, update)).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(None),
-            // The fence floor rose during the write, so the token just written is invalid. Rows may
-            // have been rolled back, and a lost row may already have issued the same token.
+            // The fence floor rose during the write, so the token just written is invalid. A
+            // rolled-back version of the row may already have issued the same token.
             Ok(_) if fence_floor_of(&self.control.view(), &loaded.key) != loaded.fence_floor => {
                 Ok(None)
             }
@@ -337,12 +337,12 @@ impl Registers {
         }
     }
 
-    /// Saves state under a fencing token. The row's ETag must be in `if_match`. This stops a
-    /// holder's delayed save from overwriting a newer save by the same holder.
+    /// Saves state under a fencing token. `if_match` must contain the row's ETag, or `*`. The ETag
+    /// check stops a holder's delayed save from overwriting a newer save by the same holder.
     ///
     /// If the token is outdated, the save is refused, and the state is stored separately for
-    /// recovery. If the state cannot be stored there, the call returns an error, so that the
-    /// program retains its copy of the state.
+    /// recovery. If storing it fails, the call returns an error, so that the program retains its
+    /// copy of the state.
     pub async fn save(
         &self,
         caller: &Caller,

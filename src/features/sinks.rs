@@ -114,8 +114,8 @@ pub enum SinkAction {
     },
 }
 
-/// A feed: the stream of one bucket's changes to one sink. `id` identifies the feed, not the sink.
-/// `log_id` is the internal bucket that stores the change log.
+/// A *feed*: the stream of one bucket's changes to one sink. Although `id` has the type `SinkId`,
+/// it identifies the feed. `log_id` is the internal bucket that stores the change log.
 #[derive(Debug, Clone)]
 struct BucketFeed {
     bucket: String,
@@ -291,9 +291,8 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Checks that all changes of a bucket have reached its change log (see
-    /// `count_outboxes`). The bucket's data can then be removed without any sink missing a
-    /// change.
+    /// Checks that all changes of a bucket have reached its change log, so that the bucket's data
+    /// can be removed without any sink missing a change. `count_outboxes` explains outboxes.
     pub async fn check_outboxes_empty(&self, bucket: &str) -> Result<(), NodeError> {
         if self.control.state().change_log_id(bucket).is_none()
             || self.count_outboxes(bucket).await? == 0

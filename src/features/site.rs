@@ -1,6 +1,5 @@
 //! Replicates buckets to a second site, which is another cluster. The sending cluster queues its
-//! changes in the change log of the internal sink [`SITE_SINK_NAME`]. It leases batches of changes
-//! from that log.
+//! changes in the change log of the internal sink [`SITE_SINK_NAME`], and sends them in batches.
 //!
 //! One site opens all connections: the *calling site*, on which `ringfort site link` was run. It
 //! uses the modules `driver` (background work), `flow` (batch transfer) and `line` (the HTTP
@@ -122,7 +121,7 @@ impl SiteService {
             .ok_or_else(no_link_error)?)
     }
 
-    /// Returns the newest version of the data format (its "level") that this site accepts.
+    /// Returns the newest data format version that this site accepts from the other site.
     fn accepted_format_level(&self) -> FormatLevel {
         if self.control.state().level() >= FormatLevel::FOUR {
             FormatLevel::FOUR

@@ -43,9 +43,9 @@ pub struct Sources {
     finished_attempts: AtomicU64,
     /// The number of rows that those attempts wrote or removed.
     rows_changed: AtomicU64,
-    /// By source name: the scheduled time and a redacted error of the last attempt on this node, if
-    /// that attempt failed. Held only in memory. The replicated history stores only the full error,
-    /// which may contain data from the file.
+    /// The scheduled time and the redacted error of each source whose last attempt on this node
+    /// failed, by source name. The replicated run history has only the full error, which may
+    /// contain data from the file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 
@@ -112,8 +112,8 @@ impl Sources {
             .into());
         }
 
-        // Check the file's URL or path (`from`) only when it changes. Edits of the other fields
-        // must be accepted even if this machine may not access the file.
+        // Check the file's location only if it is new or changed, so that the other fields can be
+        // edited even on a machine that may not access the file.
         if !self
             .control
             .state()

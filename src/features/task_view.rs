@@ -1,6 +1,6 @@
-//! A scheduled task and its runs as the API, the console and the CLI show them. A tick is a time
-//! for which a run is scheduled. Sources (scheduled file imports) are run by tasks, so the views of
-//! sources also use these types.
+//! Scheduled tasks and their runs as the API, the console and the CLI show them. The views of
+//! sources (scheduled file imports) use these types too. A *tick* is a time for which a run is
+//! scheduled.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -72,8 +72,9 @@ pub struct TaskService {
     /// Each call to a program holds a read lock. Shutdown takes the write lock to wait for all
     /// calls.
     running_calls: RwLock<()>,
-    /// When and why this node last failed to connect to each task's program. Support bundles take
-    /// the errors from here, because the run history may quote the program's response.
+    /// When and why this node last failed to connect to a task's program, by task name. Unlike the
+    /// run history, these errors never quote a program's response, so support bundles may include
+    /// them.
     connect_errors: parking_lot::Mutex<BTreeMap<String, (MonotonicTime, String)>>,
 }
 
@@ -129,9 +130,9 @@ impl TaskService {
         name: &str,
         document: &Document,
     ) -> Result<bool, NodeError> {
-        // The task of a source (a scheduled file import) must not be changed directly. The Raft
-        // state machine enforces this too, but check it here for a helpful error. Otherwise the
-        // validation below would fail first, on the internal value in that task's `call` field.
+        // A task that runs a source (a scheduled file import) cannot be changed directly. The Raft
+        // state machine enforces this too, but without this check the validation below would fail
+        // first, with a confusing error about the task's internal `call` value.
         if self.control.state().source(name).is_ok() {
             let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
             return Err(Reason::Conflict.because(reason).into());
@@ -155,9 +156,10 @@ impl TaskService {
     }
 
     /// Restores a task from a backup. Its fencing tokens continue above any that the original
-    /// cluster may have issued after the backup. The task may already exist, for example because
-    /// `ringfort alone` creates its task on first use. In that case, only the fencing tokens are
-    /// raised.
+    /// cluster may have issued since the backup.
+    ///
+    /// If the task already exists, only raises its fencing tokens. This can happen because
+    /// `ringfort alone` creates its task on first use.
     pub async fn restore(
         &self,
         caller: &Caller,
@@ -416,9 +418,9 @@ impl TaskService {
             .await
     }
 
-    /// Sends a request to the scheduler, and retries while no scheduler is ready. Gives up after
-    /// the leader election timeout. If the response is a lease, shortens the lease by the time that
-    /// the request took.
+    /// Sends a request to the scheduler. If no scheduler is ready, retries until
+    /// `CONTROL_LEADER_TIMEOUT` has passed. A returned lease is shortened by the request's
+    /// round-trip time.
     async fn send_to_scheduler(
         &self,
         dispatcher: &Dispatcher,

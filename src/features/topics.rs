@@ -1,8 +1,8 @@
-//! Generates keys for values that are appended to a topic (a set of keys with a common prefix). The
-//! keys are based on the time, and always increase.
+//! Generates time-based keys for values that are appended to a topic (a set of keys with a common
+//! prefix). A node's keys increase, unless the clock is set back by more than `STEP_BACK_MS_MAX`.
 //!
-//! A local file, named `appended`, stores a time that is later than the timestamp of every
-//! generated key. After a restart, keys continue from that time, even if the clock was set back.
+//! The local file `appended` stores a time that is later than the newest key's timestamp. This
+//! keeps the keys increasing across a restart.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::appended;
 
 /// The stored time is set this far ahead of the newest key's timestamp, so that a busy node
-/// rewrites the file only about once a second. A restart also takes about a second. By then the
-/// clock has normally passed the stored time, so new keys are not dated in the future.
+/// rewrites the file only once a second. A longer lead would outlast a restart, and the first keys
+/// after the restart would be dated in the future.
 const STORED_TIME_LEAD_MS: u64 = 1000;
 
 pub struct Topics {
@@ -47,10 +47,9 @@ impl Topics {
         let mut key_generator = self.key_generator.lock().await;
         let (key, key_time_ms) = key_generator.next(self.cluster.earliest_time_ms(), random_u64());
 
-        // Rewrite the file unless the stored time is later than this key's timestamp, by at most
-        // `STEP_BACK_MS_MAX`. The upper limit handles a clock that was set back by more than that
-        // amount. Keys then continue from the clock's new time, so the stored time must move back
-        // too.
+        // The stored time must be later than the key's timestamp, but by at most
+        // `STEP_BACK_MS_MAX`. If the clock is set back further than that, the keys follow the
+        // clock, and so must the stored time.
         let covers_key = move |stored_time_ms: u64| {
             (key_time_ms + 1..=key_time_ms + STEP_BACK_MS_MAX).contains(&stored_time_ms)
         };

@@ -139,8 +139,8 @@ impl Watches {
             let watches = Arc::clone(self);
             let watched_bucket = Arc::clone(&watched);
 
-            // The polling task is restarted after a panic. It then sends the clients a reset event,
-            // which means that they may have missed changes.
+            // If the polling task panics, it is restarted and sends a reset event to tell the
+            // clients that they may have missed changes.
             worker::spawn_supervised("watch", move || {
                 driver::run(Arc::clone(&watches), Arc::clone(&watched_bucket))
             });
@@ -208,7 +208,7 @@ impl Subsystem for Watches {
             ))
         };
 
-        // Skip queues. A queue's watchers are just its idle workers, which are waiting for jobs.
+        // Skip queues, whose watchers are only idle workers waiting for jobs.
         self.control
             .state()
             .visible_buckets()

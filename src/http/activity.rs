@@ -9,8 +9,7 @@ use ringfort_observe::outcomes::{
 use ringfort_proto::access::scope::Need;
 
 pub(super) const DOWNLOADS: &str = "downloads";
-/// Requests to paths below `/d/`. The cluster's routing table for devices decides which data each
-/// such path refers to.
+/// Requests to paths below `/d/`, which the cluster's routing table maps to stored data.
 pub(super) const ROUTED_REQUESTS: &str = "routed requests";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
 pub(super) const DOCUMENT_FETCHES: &str = "fetches";
@@ -85,15 +84,14 @@ pub struct Activity {
 }
 
 impl Activity {
-    /// Returns the activity of a route that requires `required_rights`. Returns `None` for console
-    /// routes and cluster management routes.
+    /// Returns the activity of a route. Some routes have none, such as those of the console and of
+    /// cluster management.
     pub(super) fn for_route(method: &str, path: &str, required_rights: Need) -> Option<Self> {
         let is_data_route = matches!(
             required_rights,
             Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData
         );
-        // Skip the route that clients poll to tail the deployed app's log. These metrics measure
-        // how well devices are served, and log polls are not device traffic.
+        // Skip polls of the app's log, because these metrics measure how well devices are served.
         if path == "/v1/app/logs" {
             return None;
         }

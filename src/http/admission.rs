@@ -36,8 +36,8 @@ pub mod download;
 /// The permits that a request holds until its response is ready.
 pub struct RequestPermits {
     _slot: Option<RequestSlot>,
-    /// Receives the slot of a request with a body. [`AdmittingBody`] fills the cell when the last
-    /// byte of the body arrives. That may happen after `RequestPermits` is dropped.
+    /// For a request with a body, the cell in which [`AdmittingBody`] stores the slot once the body
+    /// has arrived. The body may outlive `RequestPermits`.
     slot_cell: Option<SlotCell>,
     _request_count_permit: Option<SharePermit>,
     slot_wait: Duration,
@@ -72,9 +72,10 @@ impl Drop for RequestPermits {
     }
 }
 
-/// Acquires a slot for a request. A request without a body acquires it at once. A request with a
-/// body acquires it at the end of the body; reading the body fails with [`NodeError::Busy`] if no
-/// slot becomes free in time. A file upload needs no slot.
+/// Acquires a slot for a request. A file upload needs no slot.
+///
+/// If the request has a body, the slot is acquired later, when the body has been read. That read
+/// fails with [`NodeError::Busy`] if no slot becomes free in time.
 pub async fn acquire_slot(
     node: &Node,
     route: &Route,
@@ -89,15 +90,14 @@ pub async fn acquire_slot(
         .map(|share| share.take(Pool::Requests, 1))
         .transpose()?;
 
-    // A handler of the app can write in a `GET` too.
+    // The deployed app's handlers may write even in a `GET` request.
     let may_write =
         route.method != "GET" || route.path == "/app" || route.path.starts_with(APP_PREFIX);
     if let Some(share) = &share
         && may_write
     {
-        // Refuse a write if the caller's unread responses already exceed its share of memory.
-        // (Taking zero bytes fails only in that case.) A later refusal is impossible: once a write
-        // has taken effect, its response must be sent.
+        // Taking zero bytes fails only if the caller's unread responses already exceed its share.
+        // Check this now, because once a write has taken effect, its response must be sent.
         share.take(Pool::Responses, 0)?;
         if !share.is_single_client() {
             share.set_write_quota(node.configuration.current().token_bytes_per_hour);
@@ -181,8 +181,9 @@ pub(super) struct ResponseCharge {
     _permit: Arc<SharePermit>,
 }
 
-/// Charges a large response to the caller's share. Only a read can be refused here, because any
-/// other request has already taken effect.
+/// Charges a large response to the caller's share. If the share is exhausted, the response to a
+/// read is replaced with an error. Any other response overdraws the share, because its request has
+/// already taken effect.
 pub(super) fn charge_response_to_share(
     share: &Arc<Share>,
     route: &Route,

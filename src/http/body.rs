@@ -28,9 +28,8 @@ use ringfort_runtime::{drill, worker};
 /// The longest allowed gap between two chunks of a body. Without a limit, a stalled sender would
 /// keep its memory reserved.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Replaces `BODY_STALL_TIMEOUT` for a sender on a slow network link. Such a link may queue many
-/// seconds of data. A lost packet then causes a long gap, because its retransmission waits in that
-/// queue.
+/// Replaces `BODY_STALL_TIMEOUT` for a sender on a slow network link. On such a link, the
+/// retransmission of a lost packet may wait behind many seconds of queued data.
 const SLOW_LINK_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum transfer rate does not apply during this initial period, because even a small body
 /// may arrive in bursts over a bad radio link.
@@ -264,9 +263,8 @@ pub fn forward_to_channel(
             let chunk = match reader.next_chunk().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
-                // After the last chunk, the body tries to acquire one of the node's request slots,
-                // and fails with `BUSY` if none is free. Treat that as the normal end of the body.
-                // The consumer is a long-running job with its own permit, and needs no slot.
+                // `BUSY` means that the whole body has arrived, but no request slot is free. The
+                // consumer needs no slot, because it is a long-running job with its own permit.
                 Err(problem) if problem.code == BUSY => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };
@@ -372,9 +370,8 @@ fn bytes_outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
 /// that string.
 fn check_no_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL_ESCAPE: &[u8] = b"\\u0000";
-    // The search also matches `\\u0000`, an escaped backslash followed by `u0000`, which is no NUL.
-    // This false positive is harmless, because no valid name (of a bucket, for example) contains
-    // that text.
+    // This also matches an escaped backslash followed by `u0000`. The false positive is harmless,
+    // because no valid name contains that text.
     let Some(offset) = bytes
         .windows(NUL_ESCAPE.len())
         .position(|window| window == NUL_ESCAPE)

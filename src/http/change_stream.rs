@@ -32,9 +32,9 @@ const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(60);
 const BATCH_BYTES_MAX: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
 const RECONNECT_DELAY_MS: u64 = 1000;
-/// The target rate at which clients reconnect after many streams end at once. It applies to streams
-/// that the app (the JavaScript code deployed on the cluster) has authorized, because each
-/// reconnection runs the app's handler again. Random retry delays achieve this rate.
+/// The target rate of reconnections after many streams end at once. Random retry delays spread them
+/// out to this rate. Applies only to streams that the deployed app has authorized, because each
+/// reconnection runs the app's JavaScript handler.
 const RECONNECTS_PER_MS: u64 = 2;
 
 /// A source of server-sent events.
@@ -162,10 +162,12 @@ impl AsRef<[u8]> for ChargedChunk {
 }
 
 impl<S: EventSource> EventStream<S> {
-    /// If the client is a browser, charges a large chunk to its memory quota (`caller.share`). If
-    /// the chunk exceeds the quota, replaces it with a `reset` event, which tells the client that
-    /// it has missed changes. Without this limit, anybody could open a stream on a public path of
-    /// the app, and hold memory by never reading it.
+    /// Charges a large chunk to the caller's memory quota, if the app opened this stream for a
+    /// browser. Without this limit, anybody could hold memory by opening a public stream and never
+    /// reading it.
+    ///
+    /// A chunk that exceeds the quota is replaced with a `reset` event, which tells the client that
+    /// it has missed changes.
     fn charge_to_quota(&self, text: String) -> Bytes {
         let must_charge = text.len() > 2 * BATCH_BYTES_MAX
             && self

@@ -17,7 +17,7 @@ const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// at the minimum rate needs minutes to drain the socket's buffers.
 const FILE_READ_TIMEOUT: Duration = Duration::from_secs(300);
 /// The minimum rate at which a client must read a response. It applies once the total time spent
-/// waiting for the client exceeds [`CLIENT_READ_TIMEOUT`].
+/// waiting for the client exceeds [`CLIENT_READ_TIMEOUT`], or `FILE_READ_TIMEOUT` for a download.
 const RESPONSE_BYTES_PER_S_MIN: u64 = 1024;
 
 /// Why a connection has to end.
@@ -161,9 +161,11 @@ impl OpenConnection {
             .any(|(_, progress)| progress.pending_since.is_some())
     }
 
-    /// Returns when the connection stalled. A connection is stalled if ready response bytes have
-    /// stayed unread for at least [`RESPONSE_STALL_TIMEOUT`]. File downloads are ignored: they have
-    /// their own timeout, and aborting one frees no response memory.
+    /// If the connection is stalled, returns the time since which its client has not read. It is
+    /// stalled if ready response bytes have stayed unread for [`RESPONSE_STALL_TIMEOUT`].
+    ///
+    /// File downloads are ignored: they have their own timeout, and aborting one frees no response
+    /// memory.
     pub fn stalled_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
         let oldest_pending_since = state
@@ -225,9 +227,8 @@ impl OpenConnection {
                 Some((deadline, CloseReason::Abort)) => deadline
                     .saturating_duration_since(now)
                     .min(CLIENT_READ_TIMEOUT),
-                // No response is ready yet, so there is no deadline. This task is not woken when a
-                // response becomes ready, so it polls. Any new deadline is at least
-                // `CLIENT_READ_TIMEOUT` away.
+                // No response bytes are ready, so there is no deadline. Poll, because nothing wakes
+                // this task when bytes become ready.
                 None => CLIENT_READ_TIMEOUT,
             };
 

@@ -208,9 +208,8 @@ impl ConnectionTable {
             }
 
             self.evict_idle_or_stalled();
-            // Wait for an evicted connection to release its permit, which it does as soon as its
-            // task runs. If all connections were busy, none was evicted. The wait then times out,
-            // and the loop tries to evict again.
+            // Wait for an evicted connection to release its permit. If all connections were busy
+            // and none was evicted, the timeout makes the loop try again.
             match timeout(
                 RESPONSE_STALL_TIMEOUT,
                 Arc::clone(&self.0.connection_permits).acquire_owned(),

@@ -35,8 +35,7 @@ pub(super) struct ConnectionContext {
     pub(super) connection_table: ConnectionTable,
     pub(super) connection: Arc<OpenConnection>,
     pub(super) peer: Peer,
-    /// How many times the whole process had been paused (suspended) when the connection was
-    /// accepted.
+    /// The number of times that the process had been suspended before it accepted the connection.
     pub(super) pause_count_at_accept: u64,
 }
 
@@ -47,10 +46,9 @@ impl ConnectionContext {
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = io::Result<Response<ResponseBody>>> + Send + use<> {
-        // Drop the request if the process has been paused since it accepted the connection. The
-        // request may have been sent before the pause, and its client has probably timed out by
-        // now. The local control socket is exempt, because its client is an operator, who keeps
-        // waiting.
+        // Drop the request if the process has been suspended since it accepted the connection,
+        // because the client has probably timed out by now. The control socket is exempt: its
+        // client is an operator, who keeps waiting.
         let may_predate_pause =
             self.peer != Peer::ControlSocket && pulse::pause_count() != self.pause_count_at_accept;
 

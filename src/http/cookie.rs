@@ -1,7 +1,10 @@
-//! Sets and reads the session and single sign-on cookies. Over TLS, a cookie's name starts with
-//! `__Host-`, so browsers send the cookie only to this exact host, and only over TLS. The name also
-//! includes the cluster id, because browsers share cookies among all ports of a host. Two clusters
-//! on one host would otherwise overwrite each other's cookies.
+//! Sets and reads the session and single sign-on cookies.
+//!
+//! Over TLS, a cookie's name starts with `__Host-`, so browsers send it only to this exact host,
+//! and only over TLS.
+//!
+//! The name includes the cluster id, because browsers share cookies among all ports of a host. Two
+//! clusters on one host would otherwise overwrite each other's cookies.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 

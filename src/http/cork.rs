@@ -1,10 +1,9 @@
 //! Sends the head and the body of an HTTP/2 error response in one write, by holding back
 //! ("corking") the connection's writes.
 //!
-//! hyper queues the head and the body in the request's task, and the connection's task may flush
-//! between the two. If curl 7.88 receives the head alone, it ends its upload early. The request
-//! body is then shorter than its `Content-Length`, so the `h2` library resets the stream, and the
-//! response body that explains the error is lost.
+//! Without corking, hyper may flush the head before the body is queued. curl 7.88 then ends its
+//! upload early. The `h2` library resets the stream because the upload is shorter than its
+//! `Content-Length`, and the response body that explains the error is lost.
 
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -4,8 +4,7 @@
 //! - the outcome series (one counter per activity, resource, token and result);
 //! - the table of refused requests.
 //!
-//! Requests to the routes that devices use are also counted per client, to list the busiest
-//! clients.
+//! Requests that read or write values are also counted per client, to list the busiest clients.
 //!
 //! A resource name from a request, such as a bucket name, becomes a series label only if the
 //! resource exists.
@@ -61,12 +60,12 @@ pub(super) struct RequestTracker<'r> {
     node: &'r Node,
     entry: &'r RouteEntry,
     started_at: Instant,
-    /// `None` for requests from console users. Their refused requests are not counted, because
-    /// these users see the error page themselves.
+    /// Set only for requests from API clients, the app and the app's pages. Refusals of console
+    /// users are not counted, because they see the error page themselves.
     summary: Option<RequestSummary>,
-    /// Whether the app (the JavaScript code deployed on the cluster) has sent this request to its
-    /// own node. Such a request is not counted as traffic, because the request that invoked the app
-    /// is already counted.
+    /// Whether the deployed JavaScript app has sent this request to its own node. Such a request is
+    /// left out of the latency histogram and the table of refusals, because the request that
+    /// invoked the app is already counted.
     is_from_app: bool,
     /// Whether the sender is a visitor: a user of the app's pages who is not signed in. Anybody can
     /// be a visitor, so a visitor's client errors raise no alarm.
@@ -382,8 +381,8 @@ impl<'r> RequestTracker<'r> {
             outcome.token_name = token_name.as_deref().unwrap_or_default();
         }
 
-        // For a call to the app, use the full elapsed time. Such a call is served as a long poll,
-        // so `latency` excludes the time in which the app's code ran. That time is real latency.
+        // A call to the app is served as a long poll, so `latency` excludes the time in which the
+        // app's code ran. That time is real latency, so use the full elapsed time.
         let latency = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             self.started_at.elapsed()
         } else {
@@ -452,8 +451,8 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    /// Gives a long poll its own activity label. If it shared the label of plain reads, which are
-    /// far more numerous, its outcomes would not be noticeable.
+    /// Gives a long poll its own activity label, so that the far more numerous plain reads do not
+    /// mask its outcomes.
     fn label_long_poll(&self, outcome: &mut Outcome<'_>) {
         if self.is_long_poll && [READS, DOWNLOADS, DOCUMENT_FETCHES].contains(&outcome.activity) {
             outcome.activity = if outcome.resource_kind == SeriesKind::Document {
@@ -528,9 +527,8 @@ impl Drop for RequestTracker<'_> {
         };
         self.label_long_poll(&mut outcome);
 
-        // Record an abandoned app call as a slow request if it took long enough. Otherwise the
-        // slowest calls, which clients abandon, would be missed. Other routes are skipped, because
-        // their long requests may just be long polls.
+        // Record abandoned app calls as slow requests too, because the slowest calls are the ones
+        // that clients abandon. On other routes, a long request may just be a long poll.
         if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             outcome.duration = self.started_at.elapsed();
             if self

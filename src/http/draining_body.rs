@@ -1,6 +1,6 @@
-//! Drains the body of an HTTP/2 request for a short time after its handler has dropped it. If the
-//! body were left unread, the `h2` library would reset the stream after the response. curl 7.88
-//! discards a response that is followed by a reset.
+//! Drains the body of an HTTP/2 request for a short time after its handler has dropped it.
+//! Otherwise the `h2` library would reset the stream after the response, and curl 7.88 would
+//! discard that response.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

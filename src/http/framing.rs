@@ -137,10 +137,9 @@ impl FramingChecker {
             Err(AmbiguousLine)
         };
         if line_check.is_err() {
-            // Corrupt the line but not its ending, because hyper responds only after it has seen
-            // the end of the request head. So overwrite the first byte of `rest`. If `rest` starts
-            // with the line ending, hyper already has the line's text, and the line feed is
-            // overwritten as a last resort.
+            // Overwrite the line's text rather than its ending, because hyper responds only after
+            // it has seen the end of the request head. If the text was all in an earlier read,
+            // hyper already has it, so overwrite the line feed instead.
             let corrupt_offset = if matches!(rest.first(), Some(b'\r' | b'\n')) {
                 newline_offset
             } else {

@@ -1,6 +1,6 @@
 //! The access middleware runs before every handler. It checks the host, identifies the caller,
-//! checks the caller's rights, and records the response in the metrics. It also acquires a request
-//! slot; the slots limit the number of concurrent requests.
+//! checks the caller's rights, and acquires one of the slots that limit concurrent requests. After
+//! the handler, it records the response in the metrics.
 //!
 //! Access is denied by default: a route is served only if it is in the route table. The caller is
 //! identified once, after routing, by the first of these that applies: the local control socket (a
@@ -46,8 +46,8 @@ const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// likely to be up, and the header still fits any client's size limit.
 const NODES_LISTED_MAX: usize = 4;
 
-/// This header holds the milliseconds since the node's last contact with the Raft group, which
-/// replicates tokens and users. It is sent only while the node cannot reach that group.
+/// This header holds the milliseconds since the node's last contact with the Raft group, and so the
+/// age of its copy of the tokens and users. It is sent only while that copy is stale.
 const CONTROL_AGE_HEADER: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
 
 /// A draining or stopping node sends this header to devices. It lists the other nodes as
@@ -233,9 +233,8 @@ fn acquire_wait_permit(node: &Node, request: &Request) -> Option<SharePermit> {
         .ok()
 }
 
-/// Identifies the caller, checks its rights, and attaches the [`Caller`] to the request. Adds
-/// rate-limit delays to `deliberate_wait`. Returns whether the request needs a slot. Public routes
-/// need none, so that a busy node still passes health probes.
+/// Identifies the caller, checks its rights, and attaches the [`Caller`] to the request. Adds any
+/// rate-limit delay to `deliberate_wait`. Returns whether the request needs a slot.
 async fn admit(
     node: &Node,
     request: &mut Request,
@@ -301,7 +300,8 @@ async fn admit(
 
     request.extensions_mut().insert(caller);
     authorization?;
-    // An operator on the local control socket is admitted even when all request slots are taken.
+    // Health probes on public routes and operators on the control socket must be served even when
+    // all request slots are taken.
     let is_exempt = route.required_rights == Need::Nothing || peer == Some(Peer::ControlSocket);
     Ok(if is_exempt {
         SlotRequirement::Exempt
@@ -352,10 +352,9 @@ fn authorize_app_request(request: &mut Request, route: &Route) -> Result<(), Pro
         request.uri(),
     )?;
 
-    // Devices cannot call `Need::Data` routes directly, so those routes are not marked
-    // `uses_write_quota`. A device can still write to them through the app, so charge them here
-    // too. Batches and file uploads are skipped, because their handlers charge the quota
-    // themselves.
+    // `Need::Data` routes are not marked `uses_write_quota`, because devices cannot call them
+    // directly. Charge their writes anyway, because a device can reach them through the app. The
+    // handlers of batches and file uploads charge the quota themselves.
     let uses_write_quota =
         route.uses_write_quota || (route.required_rights == Need::Data && route.method != "GET");
     if uses_write_quota
@@ -384,9 +383,10 @@ fn add_control_age_header(node: &Node, response: &mut Response) {
 }
 
 /// Moves a client away from a node that is draining or stopping. The response closes the
-/// connection, so that the client reconnects through its load balancer. If `include_node_urls` is
-/// set, the response also lists other nodes. Set it only for an admitted device, because
-/// unauthenticated clients must not learn those URLs.
+/// connection, so that the client reconnects through its load balancer.
+///
+/// With `include_node_urls`, the response also lists other nodes. Unauthenticated clients must not
+/// learn those URLs.
 fn steer_to_other_nodes(
     node: &Node,
     peer_ip: Option<IpAddr>,
@@ -585,8 +585,8 @@ pub(super) fn add_security_headers(response: &mut Response, cache_policy: Option
     headers
         .entry(header::X_CONTENT_TYPE_OPTIONS)
         .or_insert(const { HeaderValue::from_static("nosniff") });
-    // Two kinds of response have a content security policy, and neither needs the default referrer
-    // policy. A console page sets its own. A stored value is forbidden to load other resources.
+    // A response with a content security policy needs no default referrer policy. It is either a
+    // console page, which sets its own, or a stored value, which may not load other resources.
     if !headers.contains_key(header::CONTENT_SECURITY_POLICY) {
         headers
             .entry(header::REFERRER_POLICY)

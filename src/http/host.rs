@@ -162,9 +162,10 @@ pub(super) fn url_safe_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Option<
     (has_host_syntax(host) && is_valid_in_url(host)).then_some(host)
 }
 
-/// Whether the host is valid in a URL. The deployed app receives the request's URL, and fails on an
-/// invalid one. The URL parser is slow, so it is skipped for the common case of an IPv4 address
-/// with a port.
+/// Whether the host is valid in a URL. The deployed app would fail on a request with an invalid
+/// URL.
+///
+/// The common case of an IPv4 address with a port skips the slow URL parser.
 fn is_valid_in_url(host: &str) -> bool {
     host.parse::<SocketAddrV4>().is_ok() || url::Url::parse(&format!("http://{host}")).is_ok()
 }

@@ -40,9 +40,8 @@ pub fn is_progress_requested(headers: &HeaderMap) -> bool {
     headers.get(header::ACCEPT).is_some_and(accepts_ndjson)
 }
 
-/// Runs a job, and responds with one JSON document per line. While the job runs, the response gets
-/// `progress` lines. An import also adds a `rejected` line for each row that it does not store. The
-/// last line is `report` or `problem`. The job ends if the client disconnects.
+/// Runs a job, and responds with a stream of `ProgressLine`s that ends with the job's result. For
+/// an import, the progress includes each rejected row. The job ends if the client disconnects.
 pub fn stream_progress<R, F>(
     run_job: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static,
 ) -> Response

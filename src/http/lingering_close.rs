@@ -1,7 +1,6 @@
 //! Implements the lingering close: after its last response, the server reads and discards input for
-//! a while. This matters if a request was not read in full, such as an oversized one. An immediate
-//! close would make the kernel send a reset, and the client would lose the response (RFC 9112
-//! §9.6).
+//! a while. Closing with unread input would make the kernel send a reset, and the client would lose
+//! the response (RFC 9112 §9.6).
 //!
 //! This module also sets deadlines for the first bytes and for each request head, and responds to
 //! malformed requests.

@@ -62,9 +62,9 @@ fn preferred_wait_s(headers: &HeaderMap) -> Option<u64> {
     seconds.trim().trim_matches('"').parse().ok()
 }
 
-/// Starts a long poll that responds with `deferred_response`. In two cases, no long poll starts:
-/// - If too many requests already wait, or this node is draining (being taken out of service) or
-///   stopping, responds with `immediate_response` and a `Retry-After` header.
+/// Starts a long poll that responds with `deferred_response`, except in two cases:
+/// - If too many requests already wait, or this node is draining or stopping, responds with
+///   `immediate_response` and a `Retry-After` header.
 /// - If a device has used up its own quota of long polls, responds with an error.
 pub fn respond(
     node: &Node,

@@ -18,8 +18,8 @@ pub(super) fn starts_with_4xx_status(response: &[u8]) -> bool {
 }
 
 /// Adds a problem document to an error response that hyper generated. Returns `None` for any other
-/// bytes. `has_ambiguous_framing` is true if the request's length is ambiguous; the `framing`
-/// module makes hyper reject such requests.
+/// bytes. `has_ambiguous_framing` means that the request was rejected because its length is
+/// ambiguous.
 pub(super) fn add_problem_document(
     response: &[u8],
     has_ambiguous_framing: bool,

@@ -32,10 +32,9 @@ pub fn api_callback(routes: ServedRoutes) -> NestedRequestHandler {
                 )
             };
 
-            // A request that runs a queue job gets a longer `time_limit`, so that the timeout of
-            // the job's method call in the app expires first. Only that timeout counts as a failed
-            // attempt. Otherwise a slow job would never use up its attempts, and would be retried
-            // forever.
+            // A request that runs a queue job gets a longer limit, so that the app's own call
+            // timeout expires first. Only that timeout counts as a failed attempt, so a slow job
+            // would otherwise be retried forever.
             let time_limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
                 3 * REPLY_TIME
             } else {
@@ -68,8 +67,8 @@ async fn handle_request(
             .await,
     );
 
-    // Refuse long polls and event streams. Nested requests share a limited number of permits. A
-    // waiting request would hold one for a long time, and so block other calls to the app.
+    // Refuse long polls and event streams. They would hold one of the limited permits for nested
+    // requests for a long time, and so block other calls to the app.
     if long_poll::take_deferred(&response).is_some()
         || response
             .headers()

@@ -34,10 +34,10 @@ pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, is_https: bool) -> 
     origin_scheme == scheme && origin_host.eq_ignore_ascii_case(host)
 }
 
-/// Whether the browser reports that a page of another origin has sent the request. The deployed
-/// app's pages count as another origin, because they use another port. This check is needed for
-/// those pages: `SameSite` ignores the port, so the browser sends the console's session cookie with
-/// their requests.
+/// Whether the browser reports that a page of another origin has sent the request.
+///
+/// `SameSite` does not replace this check, because it ignores the port. The deployed app's pages
+/// differ from the console only in their port, so their requests carry its session cookie.
 pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     headers
         .get_all(SEC_FETCH_SITE)

@@ -104,7 +104,7 @@ fn forwarded_client_ip(peer_ip: IpAddr, headers: &HeaderMap, trusted_proxies: &[
     address
 }
 
-/// Whether the browser uses HTTPS, to this node or to a proxy on this machine.
+/// Whether the browser uses HTTPS: the connection is TLS, or `X-Forwarded-Proto` is `https`.
 pub fn uses_https(peer: Option<Peer>, headers: &HeaderMap) -> bool {
     let forwarded_scheme = || {
         Some(
@@ -133,9 +133,9 @@ pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     credentials(headers, "bearer")
 }
 
-/// Returns the request's token. Any token can be sent as a bearer token. A device token can also be
-/// sent as the HTTP Basic password, with any user name. Other tokens have more rights, and are not
-/// accepted in that form, because browsers resend Basic credentials automatically.
+/// Returns the request's bearer token, or a device token sent as the HTTP Basic password with any
+/// user name. Other tokens are not accepted through Basic, because they have more rights and
+/// browsers resend Basic credentials automatically.
 pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
     if let Some(token) = bearer_token(headers) {
         return Some(Cow::Borrowed(token));

@@ -30,7 +30,7 @@ pub(crate) const RESCUE_MODE_CODE: &str = "rescue";
 /// objects.
 pub const METHOD_FAILED: &str = "method_failed";
 
-/// The code of [`NodeError::Busy`].
+/// The error code for [`NodeError::Busy`], and for an exhausted quota that applies per node.
 pub const BUSY: &str = "busy";
 
 /// An error response, before it is rendered as a problem document.
@@ -338,8 +338,8 @@ impl Problem {
             |code| new_problem(StatusCode::SERVICE_UNAVAILABLE, code).with_outcome("failed");
 
         match error {
-            // The quota (share) of a token, or of all anonymous visitors together, applies per
-            // node. Another node may still serve the client, so respond as a busy node does.
+            // The quotas of a token and of all anonymous visitors apply per node. Another node may
+            // still serve the client, so respond as a busy node does.
             NodeError::Busy
             | NodeError::ShareUsedUp {
                 owner: ShareOwner::Token(_) | ShareOwner::AllVisitors,

@@ -103,8 +103,8 @@ where
             let mut response = tokio::select! {
                 biased;
                 response = connection_context.respond(request) => response?,
-                // Cancel the request if the client has disconnected. The client may next write a
-                // newer value through another node, and this delayed request could overwrite it.
+                // Cancel the request if the client has disconnected. Otherwise it could overwrite a
+                // newer value that the client has since written through another node.
                 () = wait_for_disconnect(stream, &mut input) => return Ok(true),
             };
             if *stop_flag.borrow() {
@@ -147,9 +147,11 @@ async fn read_more<S: AsyncRead + Unpin>(
     .await
 }
 
-/// Completes when the client has disconnected. An EOF right after the request may be a half-close
-/// by a client that still waits for the response, so such an EOF gets a grace period. Never
-/// completes if the client has pipelined another request.
+/// Completes when the client has disconnected. Never completes if the client has pipelined another
+/// request.
+///
+/// An EOF right after the request gets a grace period, because the client may have half-closed the
+/// connection and still be waiting for the response.
 async fn wait_for_disconnect<S: AsyncRead + Unpin>(stream: &mut S, input: &mut BytesMut) {
     if !input.is_empty() {
         return std::future::pending().await;

@@ -128,8 +128,8 @@ pub fn check_data_limits(
 }
 
 /// Runs [`check_raw_access`] for the bucket in the path, if the route accesses a key or a key
-/// prefix. Presence routes are exempt, because presence (who is online) is stored separately from a
-/// bucket's values.
+/// prefix. Routes under `/v1/presence/` are exempt, because they access clients' online status and
+/// not the bucket's values.
 pub(super) fn check_raw_access_in_path(
     node: &Node,
     caller: &Caller,
@@ -147,9 +147,9 @@ pub(super) fn check_raw_access_in_path(
     check_raw_access(node, caller, need, &path::RESOURCE_PARAM.extract(uri)?)
 }
 
-/// Requires additional rights for raw access, that is, key-value requests to a bucket that holds
-/// the deployed app's objects or a queue's jobs. Without this check, a client device could bypass
-/// the app's handler, or read delayed jobs.
+/// Requires additional rights for key-value ("raw") requests to a bucket that holds the deployed
+/// app's objects or a queue's jobs. Without this check, a client could change an object without
+/// going through the app, or read jobs that are not yet due.
 pub fn check_raw_access(
     node: &Node,
     caller: &Caller,
@@ -162,9 +162,8 @@ pub fn check_raw_access(
     };
 
     let has_index = |index| state.schema(bucket.id).indexes.contains_key(index);
-    // A bucket holds objects if the app's manifest declares it, or if it has the two indexes of an
-    // object bucket (`ALARMS_INDEX` and `due::FIELD`). The indexes identify the bucket even before
-    // this node has loaded the app, and after the app's removal.
+    // Also recognize an object bucket by its two indexes, because the app's manifest is unavailable
+    // before this node has loaded the app and after the app's removal.
     let holds_objects = || {
         let is_declared = node.app.running_package().is_some_and(|package| {
             package

@@ -37,8 +37,8 @@ pub struct Route<S: 'static = Node> {
     pub operation: Operation,
     /// Whether a request counts against the caller's write quota (bytes per hour).
     pub uses_write_quota: bool,
-    /// Whether the request body is a file. The handler then limits the body's size and charges it
-    /// to the write quota. A file upload does not count against the node's limit on concurrent
+    /// Whether the request body is a file. If so, the handler itself limits the body's size and
+    /// charges it to the write quota, and the request is exempt from the node's limit on concurrent
     /// requests.
     pub has_file_body: bool,
     /// A one-line description, which appears in the OpenAPI document.
@@ -360,7 +360,7 @@ fn queue_action(path: &str) -> Option<&str> {
 }
 
 /// Returns the matching prefix from [`DIRECT_PREFIXES`], if the path has the form
-/// `<prefix>BUCKET/KEY`.
+/// `<prefix>BUCKET/KEY`. Returns `None` for a key with a slash, unless the prefix allows slashes.
 fn direct_prefix(path: &str) -> Option<&'static str> {
     let (prefix, allows_slashes) = DIRECT_PREFIXES
         .into_iter()

@@ -50,9 +50,9 @@ use ringfort_runtime::worker;
 /// How long a shutdown waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// The limit on unsent bytes that the kernel buffers for one connection (`TCP_NOTSENT_LOWAT`). The
-/// kernel may exceed it by one packet of up to 64 KiB, so a connection holds at most 128 KiB. For
-/// 1,000 clients that have stopped reading, that is about 128 MiB, compared with 4 GiB without this
-/// limit. A small send buffer would save memory too, but would slow fast readers.
+/// kernel may exceed it by one packet of up to 64 KiB. Without this limit, 1,000 clients that have
+/// stopped reading would tie up about 4 GiB instead of 128 MiB. A small send buffer would also save
+/// that memory, but would slow fast readers.
 const UNSENT_BYTES_MAX: u32 = 64 * 1024;
 /// The length of the kernel's queue of unaccepted connections. It is large enough to absorb a
 /// burst.
@@ -64,9 +64,9 @@ const H2_STREAMS_MAX: u32 = 128;
 /// accepts them. A normal client resets only a few.
 const H2_CLIENT_RESETS_MAX: usize = 16;
 /// A connection is closed after the server has reset this many HTTP/2 streams because of client
-/// errors. Late frames of a refused upload count as errors, so a healthy connection can accumulate
-/// hundreds of resets over days. A high limit is safe: each reset costs an attacker as much as a
-/// request.
+/// errors. The limit is high because frames that arrive after an upload was refused count as
+/// errors, so a healthy connection can accumulate hundreds of resets over days. That is safe,
+/// because causing a reset costs an attacker as much as sending a request.
 const H2_SERVER_RESETS_MAX: usize = 1024;
 /// The HTTP/2 flow-control window of one stream: the bytes that a client may send before the server
 /// reads them.
@@ -306,8 +306,8 @@ impl Listeners {
             ..server.clone()
         };
 
-        // Open the web port before the other listeners accept. So by the time a readiness probe
-        // succeeds, the app's pages are served too.
+        // Open the web port first, so that it is already serving when a readiness probe on another
+        // listener succeeds.
         let web_port = WebPort::open(
             &server,
             &self.tcp_listeners,
@@ -527,6 +527,7 @@ impl Server {
         slot: &ConnectionSlot,
         mut stop: watch::Receiver<bool>,
     ) {
+        // This response extension sets the letter case of header names.
         let header_spellings = crate::header_case::spelling_extension().await;
         let cork = Cork::default();
         let stream = CorkedStream {
@@ -549,10 +550,10 @@ impl Server {
             connection_context
                 .respond(request)
                 .map_ok(move |mut response| {
-                    // After a 413, hyper closes the connection, because the request body is unread.
-                    // hyper may decide that too late to announce it in the response head, so add
-                    // the header here. Otherwise the client would send its next request on this
-                    // connection, and lose that request.
+                    // Send `Connection: close` with a 413. hyper closes the connection because the
+                    // request body is unread, but may decide that after it has sent the response
+                    // head. Without the header, the client would reuse the connection and lose its
+                    // next request.
                     if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
                         response
                             .headers_mut()
@@ -608,9 +609,9 @@ fn connection_builder() -> auto::Builder<CorkingExecutor> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        // This timeout is only a backstop: the modules `lingering_close` and `connection` have
-        // stricter ones. The value includes the keep-alive timeout, because hyper counts idle time
-        // between requests as time spent reading a head.
+        // hyper counts idle time between requests as time spent reading a head, so include the
+        // keep-alive timeout. This is only a backstop for the stricter timeouts in the modules
+        // `lingering_close` and `connection`.
         .header_read_timeout(KEEP_ALIVE_TIMEOUT + HEAD_READ_TIMEOUT)
         // Do not enable `pipeline_flush`. With that option, hyper 1.12 never sends the 400 or 431
         // for an unreadable head.

@@ -63,8 +63,7 @@ fn take_request_with_any_path(buffer: &mut BytesMut) -> Option<Request> {
 }
 
 /// Returns the length of the head (the request line and headers). Returns `None` if the head is
-/// incomplete. Also returns `None` for a bare line feed, which `httparse` would accept as a line
-/// end.
+/// incomplete or contains a bare line feed, which `httparse` would accept as a line end.
 fn head_length(buffer: &[u8]) -> Option<usize> {
     let mut last_four_bytes = 0_u32;
     let mut rest = buffer;

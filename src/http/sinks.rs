@@ -23,9 +23,9 @@ pub fn sink_name_from_path(uri: &Uri, param: path::Param) -> Result<String, Prob
     Ok(name)
 }
 
-/// Checks that the caller has the access scope `data`. Some actions on a sink need it in addition
-/// to the scope `operate`, which their route requires. A caller without `data` gets a 404 if the
-/// sink does not exist, and a 403 if it does.
+/// Checks that the caller has the scope `data`, which some sink actions need in addition to their
+/// route's scope `operate`. A caller without `data` gets a 403, or a 404 if the sink does not
+/// exist.
 pub async fn check_data_scope(
     node: &Node,
     caller: &Caller,
@@ -48,9 +48,10 @@ fn parse_period(field: &str, text: &str) -> Result<Period, Problem> {
         .ok_or_else(|| Problem::unprocessable("out_of_range", error_detail()).with_field(field))
 }
 
-/// Parses an inclusive time span. `to` defaults to an hour from now. `from` defaults to 24 hours
-/// before the given `to`, or else to 24 hours ago. Fails with a 422 if a time is invalid, or if
-/// `from` is later than `to`.
+/// Parses an inclusive time span. Fails with a 422 if a time is invalid, or if `from` is later than
+/// `to`.
+/// - Without `from`, the span starts 24 hours before `to`, or 24 hours ago if both are missing.
+/// - Without `to`, it ends an hour from now, or an hour after `from` if that is later.
 pub fn parse_time_span(
     from: Option<&str>,
     to: Option<&str>,

@@ -34,8 +34,8 @@ const RECORD_HEADER_BYTES: usize = 5;
 /// The HSTS header value, which tells a browser to use only TLS for a year.
 pub const HSTS_HEADER_VALUE: HeaderValue = HeaderValue::from_static("max-age=31536000");
 
-/// The response to plain HTTP on a TLS port. It is an error and not a redirect, because the client
-/// may already have sent its token unencrypted, and a redirect would hide that mistake.
+/// The response to plain HTTP on a TLS port. A redirect to HTTPS would hide from the client that it
+/// may have sent its token unencrypted, so the response is an error.
 const PLAIN_HTTP_MESSAGE: &str = "This port speaks HTTPS: ask again with https:// in front. Nothing was done. \
     If a token was sent along, it was readable on the way: make a new one.\n";
 
@@ -63,11 +63,10 @@ struct ServerConfigs {
 }
 
 impl ServerConfigs {
-    /// Chooses the configuration by the client's preferred cipher suite.
-    /// - Most clients prefer AES-256 with SHA-384. They get the server's order, which selects
-    ///   AES-128 with SHA-256. Processors compute both AES-128 and SHA-256 in hardware.
-    /// - Any other client gets its own order. For example, a client that prefers ChaCha20 lacks AES
-    ///   hardware.
+    /// Uses the server's order of cipher suites if the client prefers AES-256 with SHA-384, as most
+    /// do. That selects AES-128 with SHA-256, both of which processors compute in hardware. Any
+    /// other client's order is respected, because a preference for ChaCha20, for example, means
+    /// that the client lacks AES hardware.
     fn for_client(&self, offered_suites: &[CipherSuite]) -> Arc<ServerConfig> {
         let supported_suites = &self.with_client_preference.crypto_provider().cipher_suites;
         let preferred_suite = offered_suites.iter().find(|suite| {

@@ -78,10 +78,9 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     }
 
     node.web.count_refusal();
-    // The per-result request metrics (`request_outcomes`) count only two kinds of refusal: a server
-    // error, and a 401 for a non-browser client on a handler path. For example, a webhook sender
-    // gets such a 401 if its target path is no longer public. A browser's 401 is left out, because
-    // it is the normal start of a sign-in.
+    // Of the client errors, record only a 401 on a handler path for a non-browser client, such as a
+    // webhook sender whose target is no longer public. For a browser, a 401 is the normal start of
+    // a sign-in.
     let is_api_client_unauthorized = problem.status == StatusCode::UNAUTHORIZED
         && is_handler_path(request.uri().path())
         && !is_shown_in_browser(request);

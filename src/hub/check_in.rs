@@ -1,7 +1,8 @@
-//! Periodically checks in with the vendor. A check-in sends a summary of the cluster's health,
-//! either to the vendor's monitoring server (the hub) or by mail. If no hub is configured, the
-//! cluster reads the vendor's release list to learn of new versions. "The server" below means the
-//! hub or the release list. One machine checks in for the whole cluster.
+//! Periodically checks in with the vendor. One machine does so for the whole cluster, over two
+//! independent channels:
+//! - The *server* channel sends a summary of the cluster's health to the hub (the vendor's
+//!   monitoring server). If no hub is configured, it only reads the vendor's release list.
+//! - The *mail* channel sends the same summary by mail.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -139,9 +140,9 @@ impl Hub {
         self.bundles.audit_oldest_pending_step().await;
     }
 
-    /// Whether this machine is responsible for the cluster's check-ins. Normally that is the first
-    /// live member. Any other member checks in only while all live members before it have the alarm
-    /// `CheckInFailing`.
+    /// Whether this machine is responsible for the cluster's check-ins. The first live member is. A
+    /// later member takes over while all live members before it have the alarm `CheckInFailing`. A
+    /// machine that has just started first waits for its peers, up to `PEER_WAIT_TIMEOUT`.
     fn is_responsible_machine(&self) -> bool {
         let live_members = self.cluster.live_members();
         let state = self.control.state();
@@ -241,17 +242,17 @@ impl Hub {
         self.ledger.record_check_in(CheckInChannel::Server, &result);
 
         if let Ok(mut offers) = result {
-            // Install an offer only if this check-in reported that the cluster is ready to install,
-            // and did not list the offer as skipped. The hub returns skipped offers only so that
-            // the console can display them. It has not approved them for installation on this
-            // cluster.
+            // The hub approves an installation only if the check-in reported that the cluster is
+            // ready and did not list the offer as skipped. Any other offer is only for display in
+            // the console.
             offers.retain(|offer| installs_now && !skipped_offers.contains(&offer.id));
             self.spawn_automatic_actions(offers);
         }
     }
 
     /// Installs offers and answers bundle requests in a separate task, because a transfer can take
-    /// an hour and the check-ins must continue meanwhile.
+    /// an hour and the check-ins must continue meanwhile. Does nothing if the previous task still
+    /// runs.
     fn spawn_automatic_actions(self: &Arc<Self>, offers: Vec<Offer>) {
         let Ok(action_guard) = Arc::clone(&self.automatic_action_lock).try_lock_owned() else {
             return;
@@ -433,8 +434,8 @@ impl Hub {
 }
 
 /// Whether the old and the new settings send check-ins to the same destinations in the same way. If
-/// not, the caller resets the schedules, including their backoff. A check-in that failed because of
-/// wrong settings is thus retried soon after an admin fixes them.
+/// not, the caller resets the backoff, so that a failed check-in is retried soon after an admin
+/// fixes the settings.
 fn has_same_destinations(old_settings: &Settings, new_settings: &Settings) -> bool {
     (
         &old_settings.hub.client,

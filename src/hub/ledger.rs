@@ -1,8 +1,9 @@
 //! Holds the vendor's requests for diagnostics bundles, its update offers, and the result of this
-//! machine's last check-in (the periodic contact with the vendor). Requests and offers are
-//! replicated by Raft. A change that Raft cannot commit still takes effect on this machine, because
-//! a customer needs support most when the cluster has no majority. The change is buffered in memory
-//! until it can be committed.
+//! machine's last check-in (the periodic contact with the vendor).
+//!
+//! Requests and offers are replicated by Raft. A change that Raft cannot commit yet is buffered in
+//! memory and takes effect on this machine at once, so that support still works when the cluster
+//! has no majority.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -30,11 +31,11 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of commands that wait in memory for a Raft commit. This is twice the number
-/// that one day's bundle requests and their decisions can produce.
+/// The maximum number of commands that wait in memory for a Raft commit. Beyond it, the oldest is
+/// dropped. One day's bundle requests and their decisions produce at most half as many.
 const UNCOMMITTED_COMMANDS_MAX: usize = 64;
 /// Check-ins must fail for this many intervals to raise the alarm. A brief outage at the vendor
-/// should not alarm the site's operators.
+/// should not alarm the cluster's operators.
 const FAILED_INTERVALS_BEFORE_ALARM: u32 = 4;
 
 /// A machine's last check-in. It is sent between nodes as JSON.
@@ -53,9 +54,8 @@ pub struct LastCheckIn {
     pub(crate) succeeded_ms: Option<u64>,
     /// `server_failure` if it is set, or else `mail_failure`.
     pub(crate) failure: Option<String>,
-    /// The error of the last check-in by mail. A site (a customer's cluster) may check in both by
-    /// HTTP and by mail. The two errors are stored separately, so that a success on one channel
-    /// does not hide a failure on the other.
+    /// The error of the last check-in by mail. It is separate from `server_failure`, so that a
+    /// success on one channel does not hide a failure on the other.
     #[serde(skip)]
     pub(crate) mail_failure: Option<String>,
     #[serde(skip)]
@@ -67,7 +67,7 @@ pub struct LastCheckIn {
     pub(crate) refusals: Vec<OfferRefusal>,
 }
 
-/// How a site contacts its vendor.
+/// How the cluster contacts its vendor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckInChannel {
     /// By HTTP, to the hub (the vendor's monitoring server) or to the vendor's list of releases.
@@ -103,12 +103,12 @@ pub struct VendorLedger {
     failure_count: AtomicU64,
 }
 
-/// Whether the site checks in with its vendor at all, by HTTP or by mail.
+/// Whether the cluster checks in with its vendor at all, by HTTP or by mail.
 pub(crate) fn has_check_in_channel(settings: &Settings) -> bool {
     settings.hub.sends_check_ins() || settings.release_server.is_some()
 }
 
-/// Identifies the server from which bundle requests and offers come. Empty if the site has none.
+/// Identifies the server from which bundle requests and offers come. Empty if none is configured.
 pub(crate) fn vendor_server_origin(settings: &Settings) -> String {
     let release_list_origin = || {
         settings

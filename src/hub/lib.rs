@@ -51,8 +51,8 @@ pub struct Hub {
     deployments: Arc<Deployments>,
     /// Held during a check-in, so that responses are stored in order.
     check_in_lock: tokio::sync::Mutex<()>,
-    /// Held while a bundle is uploaded for a request, so that a double click does not send two
-    /// bundles.
+    /// Held while a bundle request is answered or declined, so that a double click does not send
+    /// two bundles.
     bundle_decision_lock: tokio::sync::Mutex<()>,
     /// Held while this machine installs an offer or answers a bundle request automatically.
     automatic_action_lock: Arc<tokio::sync::Mutex<()>>,
@@ -60,9 +60,8 @@ pub struct Hub {
     /// limit. A failed upload counts too, because the hub may still have received the bundle.
     automatic_upload_times: Mutex<Vec<Instant>>,
     /// Whether the last summary reported the cluster as `failing`. While this is set, the site
-    /// checks in more often, so that the hub soon learns of a recovery. The early check-in after a
-    /// change in the alarms is not enough, because a cluster can recover while its alarms stay the
-    /// same.
+    /// checks in more often, so that the hub soon learns of a recovery. A change in the alarms also
+    /// triggers a check-in, but a cluster can recover without such a change.
     has_reported_failing: AtomicBool,
     /// When this machine last attempted an automatic installation.
     last_install_attempt_at: Mutex<Option<Instant>>,

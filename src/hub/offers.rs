@@ -1,8 +1,9 @@
-//! Downloads and installs the versions that the vendor offers, either at an admin's request or
-//! automatically during the update window (the configured maintenance hours). A version is a
-//! Ringfort release or an app package. Offers come from the hub (the vendor's monitoring server) or
-//! from a release list. This module passes the downloaded file to the update or deployment service.
-//! That service verifies the signature and handles rollback, as for a file that an admin uploads.
+//! Downloads and installs the Ringfort releases and app packages that the vendor offers, either at
+//! an admin's request or automatically during the update window (the configured maintenance hours).
+//! Offers come from the hub (the vendor's monitoring server) or from a release list.
+//!
+//! The downloaded file is passed to the update or deployment service, which verifies the signature
+//! and handles rollback, as for a file that an admin uploads.
 
 use std::io::Read;
 use std::path::Path;
@@ -33,8 +34,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::ReleaseChannel;
 use ringfort_runtime::worker;
 
-/// A failed automatic installation is retried after this many check-in intervals. By then, someone
-/// may have fixed the cause, such as a missing signing key or a network fault.
+/// A failed automatic installation is retried after this many check-in intervals, or after
+/// `RETRY_DELAY_MAX` if that is shorter. By then, someone may have fixed the cause, such as a
+/// missing signing key or a network fault.
 const RETRY_AFTER_INTERVALS: u32 = 4;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
@@ -153,9 +155,9 @@ impl Hub {
         Err(NodeError::conflict(why))
     }
 
-    /// Forwards an operator's upgrade command to the update service. `Resume` may start the upgrade
-    /// to a release that was downloaded from the vendor. In that case, first confirms that the
-    /// vendor still offers that release.
+    /// Forwards an operator's upgrade command to the update service. If `Resume` would start the
+    /// upgrade to a release that was downloaded from the vendor, first confirms that the vendor
+    /// still offers that release.
     pub async fn run_update_command(
         &self,
         caller: &Caller,
@@ -482,10 +484,9 @@ impl Hub {
         };
         let bytes = worker::run_blocking("downloading a package", download).await?;
 
-        // Someone may have deployed a newer version during the download, so repeat
-        // `check_is_upgrade`. Do so after `review_offer`, which records the app's current revision
-        // in the plan. `deploy` fails if that revision has changed, so it detects any deployment
-        // that the check misses.
+        // Repeat `check_is_upgrade`, because someone may have deployed a newer version during the
+        // download. The check must follow `review_offer`, which records the app's revision in the
+        // plan. A deployment after the check then changes that revision, and makes `deploy` fail.
         let review = Box::pin(
             self.deployments
                 .review_offer(bytes.into(), &offer.id.version),
@@ -507,9 +508,9 @@ impl Hub {
         )))
     }
 
-    /// Records a failure as a refusal of the offer, or clears the refusal after a success. A
-    /// refusal with `needs_admin_at_revision` is kept, because the success may have been only an
-    /// `OfferAction::Check`, which does not approve an automatic installation.
+    /// Records a failed attempt, or clears that record after a success. A record that the offer
+    /// needs an admin's approval survives a success, which may have been only an
+    /// `OfferAction::Check`.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),

@@ -230,9 +230,9 @@ impl Hub {
         }
     }
 
-    /// Tells the hub at once that this machine has answered a request. Normally one designated
-    /// machine contacts the hub for the whole cluster. But the answer is replicated by Raft, so
-    /// without a majority it would not reach that machine.
+    /// Checks in at once from this machine, to tell the hub that a request was answered. The
+    /// machine that normally checks in learns of the answer through Raft, so it could not report it
+    /// while the cluster has no majority.
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {

@@ -30,8 +30,8 @@ pub struct WriteRequest {
     /// The number of acknowledgements that the client requires (`?w=`), already validated.
     pub required_acks: Option<u8>,
     pub deadline: MonotonicTime,
-    /// Whether the same operation may be submitted again. That is the case for an imported row or a
-    /// forwarded write. If false, the write need not store a deduplication record.
+    /// Whether the same operation may be submitted again, as an imported row or a forwarded write
+    /// may. If false, the write may omit its deduplication record.
     pub(crate) may_be_retried: bool,
     /// Whether another node forwarded the write. That node may have sent the same write to a second
     /// owner.
@@ -63,8 +63,8 @@ pub struct CompletedWrite {
     pub acked_by: Vec<NodeId>,
 }
 
-/// Returns the quorums that a write to this key needs. Each quorum size is raised to at least the
-/// client's `required_acks`. Returns `None` if the bucket was removed.
+/// Returns the quorums that a write to this key needs. Each quorum size is raised to the client's
+/// `required_acks`, but not above the number of owners. Returns `None` if the bucket was removed.
 fn write_quorums(view: &View, key: &IndexKey, required_acks: Option<u8>) -> Option<Vec<Quorum>> {
     let bucket_info = view.bucket_info(key.bucket())?;
     let raise_to_required_acks = |quorum: Quorum| {

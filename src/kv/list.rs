@@ -1,6 +1,6 @@
 //! Lists the keys of a bucket across all partitions, page by page, in ascending or descending byte
-//! order. If some keys cannot be read, the request fails. It never omits them. A page may be short
-//! or empty, and includes the key after which the next page starts.
+//! order. A request fails rather than omit keys that cannot be read. A page may be short or empty
+//! even if more keys follow, so only its `resume_after` shows whether the list has ended.
 //!
 //! [`here`] scans this node's data. [`walk`] merges the scans of a quorum of nodes into one ordered
 //! iteration, called a *walk*.
@@ -204,9 +204,9 @@ impl Keys {
         .await
     }
 
-    /// Like [`Self::visit_objects`], but first runs a Paxos proposal on each strong (linearizable)
-    /// key. The proposal completes or aborts any write in progress. Such a write therefore cannot
-    /// take effect after its key was visited.
+    /// Like [`Self::visit_objects`], but runs a Paxos proposal on each strong (linearizable) key
+    /// before visiting it. That completes or aborts any write in progress, so the write cannot take
+    /// effect after the visit.
     pub async fn visit_settled_objects(
         &self,
         bucket: BucketId,

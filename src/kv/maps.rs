@@ -146,11 +146,12 @@ impl Keys {
                     .await
             }
             (Action::Delete, Some((_, strong_bucket))) => {
-                // The two parts cannot be deleted atomically, so order the steps to make a
-                // half-deleted record unlikely. First read the strong fields, to check that a
-                // majority is reachable. Then delete the merged fields, which can fail for many
-                // reasons, such as a full change log. Delete the strong fields last, because that
-                // needs only the majority.
+                // The two parts cannot be deleted atomically. This order makes a half-deleted
+                // record unlikely:
+                // 1. Read the strong fields, to check that a majority is reachable.
+                // 2. Delete the merged fields. This can fail for many reasons, such as a full
+                //    change log.
+                // 3. Delete the strong fields. This needs only the majority.
                 self.read_strong(&IndexKey::new(strong_bucket.id, key))
                     .await?;
                 let receipt = self
@@ -173,9 +174,9 @@ impl Keys {
         }
     }
 
-    /// Reads a record with its strong fields. If the strong fields cannot be read, returns the
-    /// merged fields and lists the strong fields as unavailable. If there are no merged fields to
-    /// return in that case, fails with the strong read's error.
+    /// Reads a record with its strong fields. If those cannot be read, returns only the merged
+    /// fields and lists the strong fields as unavailable, or fails if the record has no merged
+    /// fields.
     pub(super) async fn get_record(
         &self,
         view: &View,
@@ -241,10 +242,9 @@ impl Keys {
         live_owners.count() < quorum.required_count
     }
 
-    /// Reads from a weakly consistent bucket, whose read and write quorums need not overlap
-    /// (R + W <= N). If no quorum is available, reads a single owner. The minority side of a
-    /// network partition can thus read its own writes. This fallback is acceptable because any read
-    /// of such a bucket may miss a write.
+    /// Reads from a bucket whose read and write quorums need not overlap (R + W <= N). Without a
+    /// quorum, reads a single owner, so that the minority side of a network partition can read its
+    /// own writes. That weakens no guarantee, because any read of such a bucket may miss a write.
     pub(super) async fn read_weak_record(
         &self,
         key: &IndexKey,

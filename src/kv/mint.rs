@@ -62,7 +62,8 @@ pub struct Version {
     /// The siblings that the version replaced. They are recorded only for the change log of a
     /// `siblings` bucket.
     pub replaced_versions: Vec<(Stamp, Dot)>,
-    /// The entry for the change log. `None` if the bucket has no sink.
+    /// The entry for the change log. `None` if the bucket has no sink, or if this node has already
+    /// acknowledged an earlier attempt.
     pub(crate) log_entry: Option<Box<LogEntry>>,
 }
 
@@ -230,9 +231,8 @@ impl Keys {
         })
     }
 
-    /// Like [`Self::next_version`], but uses the timestamp that `rule` prescribes, if any. A
-    /// restore may also set a lower bound for the bucket's timestamps (`timestamp_floor`). A key
-    /// without a stored version then gets a timestamp above that bound.
+    /// Like [`Self::next_version`], but uses the timestamp that `rule` prescribes, if any, and
+    /// respects the bucket's `timestamp_floor`.
     fn next_version_for_rule(
         &self,
         rule: MintRule<'_>,
@@ -241,6 +241,8 @@ impl Keys {
         update: &Update,
         next: NextVersion,
     ) -> NewVersion {
+        // A restore may have set this floor. A key without a stored version gets a timestamp above
+        // it.
         let timestamp_floor = view.state.timestamp_floor(key.bucket());
         let next = NextVersion {
             highest_purged_timestamp: next.highest_purged_timestamp.max(timestamp_floor),
@@ -290,8 +292,8 @@ impl Keys {
     /// - the object, unless an earlier attempt has stored it;
     /// - a change log entry, if `log_target` is given.
     ///
-    /// A retry may need the entry although the object is stored. The object may have arrived
-    /// through replica repair, which does not carry log entries.
+    /// A retry may need the entry even though the object is already stored, because the object may
+    /// have arrived through replica repair, which does not carry log entries.
     fn store_decision(
         &self,
         key: &IndexKey,
@@ -338,9 +340,9 @@ impl Keys {
         Ok(pending)
     }
 
-    /// Builds the object of a restored key, for the caller to merge into the key's replicas. Its
-    /// dots are numbered from 1, not by the partition's counter. To avoid collisions with this
-    /// node's other dots, they get a new random actor (writer id).
+    /// Builds the object of a restored key, for the caller to merge into the key's replicas. The
+    /// object's dots count from 1, so they get a new random actor (writer id). With this node's
+    /// usual actor, they would collide with its other dots.
     pub(super) fn mint_restored(
         &self,
         key: &IndexKey,
@@ -423,10 +425,10 @@ impl Keys {
             return AddNotePolicy::NoNotes;
         }
 
-        // An unreachable owner (replica) may have applied the same increment, and may replicate it
-        // much later. The notes must then outlive the write's deduplication record. They may expire
-        // with that record only if all owners are *stable*: up since this cutoff, which is long
-        // enough to have replicated all their writes.
+        // The notes may expire with the write's deduplication record only if all owners (replicas)
+        // have been up since this cutoff, which is long enough to have replicated all their writes.
+        // An owner that was unreachable may have applied the same increment, and may replicate it
+        // much later.
         let stable_cutoff_ms = MonotonicTime::now()
             .as_millis()
             .saturating_sub(time::millis(IDEMPOTENCY_KEY_TTL));

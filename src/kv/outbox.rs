@@ -59,8 +59,8 @@ impl Keys {
                 action: Action::Delete,
                 ..
             } => (0, Content::Tombstone),
-            // Only a put or a delete can be logged here, because its resulting value is known in
-            // advance. If another operation, such as a patch, creates a version, the key's replicas
+            // The resulting value of any other operation, such as a patch, is not known in advance,
+            // so it cannot be logged here. If the operation creates a version, the key's replicas
             // log it later.
             Operation::Write { .. }
             | Operation::Read

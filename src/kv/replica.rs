@@ -154,9 +154,8 @@ impl Replica {
             }
         }
 
-        // The partition may have moved during the wait, and its new owners may have copied it
-        // before the merge was durable. In that case, do not acknowledge the merge under the old
-        // epoch.
+        // Do not acknowledge a merge if its partition has moved during the wait. The new owners may
+        // have copied the partition before the merge was durable.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let to_merge_result = |result| match result {
@@ -188,9 +187,8 @@ impl Replica {
             .map_err(|_damaged| MergeResult::Refused)?;
         object.convert_dedup_expiry(sent_ms, now.as_millis());
 
-        // `convert_dedup_expiry` changes only the deduplication records: it converts their expiry
-        // times to this node's clock. If the object has none, the store can reuse the sender's
-        // encoding.
+        // An object without deduplication records is unchanged by `convert_dedup_expiry`, so the
+        // store can reuse the sender's encoding.
         let encoded_object = object.dedup_records.is_empty().then_some(&merge.object);
         match self
             .store

@@ -337,10 +337,9 @@ impl Keys {
         ))
     }
 
-    /// Returns the key and the ETag of the archive that belongs to `object_key`, if there is one.
-    /// Only a stateful object has an archive. Such an object is an instance of a class in the app
-    /// that the cluster hosts. Its archive is a separate key with the results of its past method
-    /// calls.
+    /// Returns the key and the ETag of the archive of `object_key`, if it has one. An *archive* is
+    /// a separate key that holds the results of past method calls on a stateful object (an instance
+    /// of a class in the deployed app).
     async fn stored_archive(
         &self,
         object_key: &IndexKey,
@@ -535,8 +534,8 @@ impl Keys {
         let local_node = self.local_node();
         let is_sole_owner = self.is_sole_owner(assignment);
         // A patch without an idempotency key must not be retried, because a counter increment could
-        // be applied twice. The deduplication record of the first attempt does not prevent that: on
-        // a frequently written key, it may be evicted before the retry arrives.
+        // be applied twice. Deduplication would not prevent that, because a frequently written key
+        // may evict the first attempt's record before the retry arrives.
         let must_not_repeat = matches!(request.update.action, Action::Patch(_))
             && !request.update.has_idempotency_key;
 
@@ -584,9 +583,8 @@ impl Keys {
             match self.write_locally(&request).await {
                 Ok(local_write) => self.finish_write(request, local_write).await,
                 Err(NodeError::Corrupt { .. }) if has_other_owner() => {
-                    // The local copy is corrupt, so forward the write. Forwarding may send the
-                    // write to several owners, so it needs deduplication. Restore `dedup_until_ms`,
-                    // which `mark_as_never_repeated` may have cleared.
+                    // The local copy is corrupt, so forward the write. It may then reach several
+                    // owners, so undo `mark_as_never_repeated` to let them deduplicate it.
                     request.update.dedup_until_ms = dedup_until_ms;
                     Box::pin(self.forward_write(&request)).await
                 }
@@ -835,9 +833,8 @@ impl Keys {
     ) -> bool {
         match reference {
             Some(reference) if object.context.includes(&reference.context) => true,
-            // The key was absent in `reference`, so `object` normally is later. That is not certain
-            // for a strong key: a deleted strong key also reads as absent, and `object` could
-            // predate the deletion.
+            // Any object counts as later than an absent key, unless the key is strong. A deleted
+            // strong key also reads as absent, so `object` could predate the deletion.
             None => !self.is_strong(key),
             Some(reference) => {
                 self.is_strong(key)
@@ -917,9 +914,9 @@ fn check_requested_quorum(
         });
     }
 
-    // A small cluster may have fewer owners than `replica_count`. The configured quorum size is
-    // then reduced to a majority of the owners. A requested size above the configured one is not
-    // reduced, so refuse it if it exceeds `owner_count`.
+    // A small cluster may have fewer owners than `replica_count`. The configured quorum size then
+    // shrinks to a majority of the owners, but a larger requested size does not, and so may be
+    // impossible to meet.
     if requested > configured && usize::from(requested) > owner_count {
         return Err(NodeError::QuorumTooLarge {
             wanted: requested,

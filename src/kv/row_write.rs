@@ -55,8 +55,8 @@ pub enum RowEffect {
 #[derive(Clone, Copy)]
 struct RowComparison {
     effect: RowEffect,
-    /// Whether the row must be written. This is also true for an unchanged value whose expiry
-    /// differs.
+    /// Whether the row must be written. With `ExistingValuePolicy::Replace`, this is also true for
+    /// an unchanged value whose expiry differs.
     must_write: bool,
 }
 
@@ -313,7 +313,7 @@ impl Keys {
     /// Implements [`Self::put_row`] if this node is not the key's sole owner.
     fn replicate_row(&self, request: WriteRequest, on_existing: ExistingValuePolicy) -> RowWrite {
         // With `Replace`, a row that differs from this node's copy must be written, whatever the
-        // other owners hold. A local comparison can therefore save a quorum read.
+        // other owners hold. Such a row needs no comparison against a quorum.
         let may_compare_locally =
             on_existing == ExistingValuePolicy::Replace && self.owns(&request.key);
         let compare = |local_object: Option<&Object>| {
@@ -465,8 +465,8 @@ impl Keys {
         Ok((!patch.edits.is_empty()).then_some(StrongFields { key, patch }))
     }
 
-    /// Writes the strong fields of a row. Stored fields that the row omits stay unchanged. `effect`
-    /// is the row's effect on the record's ordinary fields. Returns the row's effect on the whole
+    /// Writes the strong fields of a row, and leaves stored fields that the row omits unchanged.
+    /// Given the row's `effect` on the record's ordinary fields, returns its effect on the whole
     /// record.
     async fn write_strong_fields(
         &self,
@@ -526,10 +526,10 @@ impl Keys {
             }
         };
 
-        // The importing thread may already have made a first attempt, and noticed its failure only
-        // much later. So the retry period starts now, not at that attempt. All attempts share one
-        // operation id, so that the row is applied only once.
+        // Start the retry period now, because the importing thread may have noticed the failure of
+        // a first attempt only much later.
         let deadline = MonotonicTime::now() + OPERATION_BUDGET;
+        // All attempts share one operation id, so that the row is applied only once.
         let update = Update {
             dedup_until_ms: Some(deadline.as_millis()),
             ..request.update.clone()

@@ -8,11 +8,11 @@
 //! 3. A read of the snapshot merges the frozen data of a read quorum. It uses the partition owners
 //!    from the time of the snapshot.
 //!
-//! The snapshot is consistent: if it contains a write B, it also contains every write A that
-//! completed before B began. B is in the frozen data, so B began before step 2, and so A completed
-//! before step 2. No node had resumed by then, so the nodes of A's write quorum acknowledged A
-//! before they paused. That quorum overlaps the read quorum, so some node of the read quorum has A
-//! in its frozen data.
+//! *Consistent* means that a snapshot with a write B also has every write A that completed before B
+//! began. Proof:
+//! - B is in the frozen data, so B began, and A completed, before any node resumed.
+//! - So each node of A's write quorum acknowledged A before it paused.
+//! - That quorum overlaps the read quorum, so some node that is read has A in its frozen data.
 
 pub mod increment;
 mod listing;
@@ -197,9 +197,8 @@ impl Keys {
         .await;
     }
 
-    /// Sends `request` to the nodes, and returns the nodes on which it succeeded. Each node is
-    /// paired with its view index: the Raft log index of its copy of the cluster's configuration.
-    /// This node is paired with 0.
+    /// Sends `request` to the nodes. Returns each node on which it succeeded, with the Raft log
+    /// index of that node's cluster configuration. The index for this node is always 0.
     async fn broadcast(
         &self,
         nodes: &[NodeId],

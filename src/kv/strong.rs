@@ -62,9 +62,9 @@ use ringfort_store::partition::open::DiskStore;
 
 /// How long a request waits while no majority of the owners is reachable.
 const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a majority that is reachable but slow. It is a little shorter than
-/// `OPERATION_BUDGET`, which is how long a node waits for a request that it has forwarded. The
-/// result thus reaches that node in time.
+/// How long a request waits for a majority that is reachable but slow. A node that forwards a
+/// request waits for `OPERATION_BUDGET`, so this is a little shorter, to get the result back in
+/// time.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
 /// The maximum total size of the large values that a node proposes concurrently. Beyond it, the
 /// proposals would slow each other down until all of them time out.
@@ -79,9 +79,8 @@ const CONTENTION_TTL: Duration = Duration::from_secs(1);
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// How often a waiting request checks that its owners are still reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The delay before an inconclusive `fast_read` is retried. Such a read usually means that a write
-/// is in progress. Without the retry, the read would fall back to a proposal, which would preempt
-/// that write.
+/// The delay before the one retry of an inconclusive `fast_read`. The usual cause is a write in
+/// progress, and falling back to a proposal at once would preempt that write.
 const UNCERTAIN_READ_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Reads and writes strong keys, and votes on them as an owner.
@@ -170,9 +169,9 @@ impl Strong {
         self.read_including(key, &[]).await
     }
 
-    /// Like [`Self::read`], but also settles every earlier proposal, so that none can take effect
-    /// later. This read runs its own proposal. A single-round read would miss a write that is still
-    /// in the network or waiting for a disk sync.
+    /// Like [`Self::read`], but also completes or aborts every earlier proposal, so that none can
+    /// take effect later. This takes a proposal of its own, because a single-round read would miss
+    /// a write that is still in the network or waiting for a disk sync.
     pub async fn read_settled(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -181,10 +180,10 @@ impl Strong {
     }
 
     /// Like [`Self::read_settled`], but uses a single-round read if this node is an owner and made
-    /// the key's last proposal. That read is safe, because every proposal in flight is detected.
-    /// Another node would first need a prepare round, and the read would see the resulting
-    /// promises. A proposal of this node is visible in the local replica, or has marked the key's
-    /// entry in `self.promises` as taken.
+    /// the key's last proposal. That is safe, because no proposal in flight can go unnoticed:
+    /// - Another node must first run a prepare round, whose promises the read sees.
+    /// - This node's own proposal is in the local replica, or has taken the key's entry in
+    ///   `self.promises`.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -294,9 +293,9 @@ impl Strong {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
 
-        // Cache the promise only on an owner that is ready to serve. Only such a node knows the
-        // timestamps of the partition's purged tombstones, which the first write's ballot must
-        // exceed. With a lower ballot, a retry could not determine whether the write took effect.
+        // The first write's ballot must exceed the timestamps of the partition's purged tombstones,
+        // or a retry could not tell whether the write took effect. Only an owner that is ready to
+        // serve knows those timestamps, so no other node caches the promise.
         let is_owner = view.bucket_info(key.bucket()).is_some_and(|bucket_info| {
             assignment.is_owner(self.cluster.identity.node, bucket_info.replication)
         });
@@ -330,9 +329,8 @@ impl Strong {
 
     /// Returns a key's outbox: the chosen versions that may not be in the change log yet.
     pub async fn read_outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
-        // An owner calls this function after finding versions in its own replica's outbox. Those
-        // versions may belong to an undecided proposal, and would stay in the outbox until the
-        // proposal is decided. Including this node's replica in the read forces that decision.
+        // Include this node's replica in the read, to force a decision on any proposal that it has
+        // accepted. Otherwise the versions of an undecided proposal would stay in its outbox.
         let local_owner = self.read_local(key).map(|_| self.cluster.identity.node);
         match self.fast_read(key, local_owner.as_slice()).await? {
             ReadVerdict::Chosen(object) => Ok(Cell::from_object(object.as_deref()).state.outbox.0),
@@ -340,8 +338,8 @@ impl Strong {
         }
     }
 
-    /// Removes the versions in `trim`, which are already in the change log, from a key's outbox.
-    /// Returns an empty list. An empty `trim` is a read instead: it returns the outbox's versions.
+    /// Removes the versions in `trim`, which are already in the change log, from a key's outbox,
+    /// and returns an empty list. If `trim` is empty, returns the outbox's versions instead.
     pub(crate) async fn trim_outbox(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -586,9 +584,9 @@ impl Strong {
         let frame = loop {
             match timeout(CHECK_INTERVAL, &mut response).await {
                 Ok(frame) => break frame?,
-                // Keep the key contended, so that its other requests are forwarded too. The cell
-                // records only each node's latest proposal. A new proposal by this node would erase
-                // the evidence of whether an earlier attempt of the forwarded request took effect.
+                // Keep the key contended, so that this node does not propose for it meanwhile. The
+                // cell records only each node's latest proposal, so a new one would erase the
+                // record of whether an earlier attempt of the forwarded request took effect.
                 Err(_) if self.is_reachable(first_owner) => self.mark_contended(key),
                 Err(_) => return Err(NoResponse::Unanswered),
             }
@@ -667,9 +665,8 @@ impl Strong {
     }
 
     fn can_reach_quorums(&self, quorums: &PaxosQuorums, excluded_owners: &[NodeId]) -> bool {
-        // A connection may work in only one direction, for example because of a firewall. An owner
-        // that this node cannot send to counts as unreachable, not as slow, even if its messages
-        // still arrive.
+        // An owner that this node cannot connect to counts as unreachable, even if its messages
+        // still arrive. A firewall, for example, may block only one direction.
         let is_down = |node| {
             node != self.cluster.identity.node
                 && self

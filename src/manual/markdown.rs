@@ -178,9 +178,9 @@ fn rewrite_events<'e>(file_path: &str, anchor: &str, events: &[Event<'e>]) -> Ve
     rewritten
 }
 
-/// Escapes text for HTML. Unlike pulldown-cmark, this function also escapes quotes, to protect code
-/// examples. Behind a reverse proxy, the console searches each page for `="/` and inserts the
-/// proxy's path prefix there. It could otherwise alter an example that contains this text.
+/// Escapes text for HTML, including the quotes that pulldown-cmark would leave. Behind a reverse
+/// proxy, the console inserts a path prefix at each `="/` in a page, which would otherwise corrupt
+/// a code example that contains this text.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")

@@ -1,6 +1,6 @@
 //! Finds the sections that contain all words of a query, and extracts an excerpt from each.
 //!
-//! The manual is about half a megabyte, so a scan is fast enough and needs no index. A word of the
+//! The manual is only about a megabyte, so a scan is fast enough and needs no index. A word of the
 //! query matches the beginning of a word in the text, ignoring ASCII case.
 
 use std::cmp::Reverse;
@@ -12,7 +12,8 @@ pub const QUERY_CHARS_MAX: usize = 100;
 /// A query is truncated to this many words. This bounds the work, because each word can take a scan
 /// of the whole manual.
 const QUERY_WORDS_MAX: usize = 8;
-/// Common words that are dropped from a query, because people type whole sentences.
+/// Common words that are dropped from a query unless it has no other words, because people type
+/// whole sentences.
 const STOP_WORDS: [&str; 12] = [
     "a", "an", "can", "do", "does", "how", "i", "is", "my", "the", "to", "which",
 ];
@@ -21,9 +22,12 @@ const HITS_MAX: usize = 30;
 /// At most this many occurrences of a word add to a section's score, so that long sections do not
 /// always win.
 const OCCURRENCES_MAX: usize = 4;
-/// A query word earns this bonus if it is in the section's heading, and again if it is in the
-/// page's title. Each word earns it once more if the section contains a multi-word query as an
-/// exact phrase. One bonus outweighs any number of occurrences of the word.
+/// A query word earns this bonus once for each of these:
+/// - the word is in the section's heading;
+/// - the word is in the page's title;
+/// - the query has several words, and the section contains it as an exact phrase.
+///
+/// One bonus outweighs any number of occurrences of the word.
 const SCORE_BONUS: usize = 2 * OCCURRENCES_MAX;
 /// Approximately how many bytes of context an excerpt shows before the first match.
 const EXCERPT_LEAD_BYTES: usize = 60;

@@ -34,8 +34,9 @@ use ringfort_base::time::WallTime;
 /// days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// Parses `Retry-After` (RFC 9110, 10.2.3) into a delay. A date is converted relative to the
-/// response's `Date` header, or to the current time if that header is missing.
+/// Parses `Retry-After` (RFC 9110, 10.2.3) into a delay of at most `RETRY_AFTER_MAX`. A date is
+/// relative to the response's `Date` header, or to the current time if that header is missing. A
+/// date in the past yields `None`.
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let header_text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
     let header_date = |name| httpdate::parse_http_date(header_text(name)?).ok();
@@ -256,9 +257,8 @@ impl Endpoint {
         (self.is_tls, &self.host, self.port) == (other.is_tls, &other.host, other.port)
     }
 
-    /// Whether this endpoint may connect to `address`, to which its host has resolved. A host name
-    /// must not resolve to a link-local address. Such an address is allowed only if the URL states
-    /// it literally.
+    /// Whether this endpoint may connect to the resolved `address`. A link-local address is allowed
+    /// only if the URL's host is an IP literal.
     fn may_resolve_to(&self, address: &SocketAddr) -> bool {
         !is_link_local(address) || self.host.parse::<IpAddr>().is_ok()
     }

@@ -1,6 +1,6 @@
-//! Finds half-open TCP connections to this machine (a SYN has arrived, but no final ACK). Such a
-//! connection reveals a one-way network fault: the peer's packets arrive here, but this machine's
-//! replies do not reach the peer.
+//! Finds half-open TCP connections to this machine (a SYN has arrived, but no final ACK). A
+//! connection that stays half-open indicates a one-way network fault: the peer's packets arrive
+//! here, but this machine's replies do not reach the peer.
 
 use std::collections::BTreeSet;
 use std::fs::File;

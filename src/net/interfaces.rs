@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 const UNSTABLE_FLAGS: u32 = 0x01 | 0x20 | 0x40;
 
 /// The name prefixes of container bridges. A bridge's address should not be announced to peers,
-/// because many machines have the same address. Bridges are recognised by name because the
-/// alternative, announcing only the default route's address, fails on a machine without that route.
+/// because many machines have the same address. Announcing only the default route's address would
+/// avoid this list, but not every machine has a default route.
 const CONTAINER_BRIDGE_PREFIXES: [&str; 7] = [
     "cni", "docker", "incusbr", "lxcbr", "lxdbr", "podman", "virbr",
 ];
@@ -52,8 +52,9 @@ pub fn addresses_to_announce(floating_ips: &[IpAddr]) -> Vec<IpAddr> {
     select_announced(all_ips, &default_route_ips, floating_ips, &routes)
 }
 
-/// Selects the addresses to announce: the ordinary addresses, or else those in `floating_ips`, or
-/// as a last resort those on a container bridge. `routes` is the text of `/proc/net/route`.
+/// Selects the addresses to announce. Addresses in `floating_ips` are used only if there is no
+/// ordinary address, and container bridge addresses only as a last resort. `routes` is the text of
+/// `/proc/net/route`.
 fn select_announced(
     mut all_ips: Vec<IpAddr>,
     default_route_ips: &[IpAddr],

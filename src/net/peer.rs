@@ -6,9 +6,9 @@
 //! A node that is not a known member may use at most the control lane. A caller without a
 //! certificate (a *guest*) can only request to join, through [`Inbox::on_join_request`].
 //!
-//! The transport never retries or stores a message. It drops what it cannot send and reports that
-//! to the caller. Queues are bounded: a full gossip queue drops its oldest message, and the other
-//! lanes refuse new ones.
+//! The transport never retries or persists a message. A message that cannot be queued is refused
+//! with an error, and a queued one is dropped if its connection ends. When a queue is full, the
+//! gossip lane drops its oldest message, and the other lanes refuse new ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -65,9 +65,9 @@ mod tests;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on concurrent join requests, because each request causes a Raft command.
 const JOIN_REQUESTS_MAX: usize = 8;
-/// If two processes have the same node id, only the newer process is admitted. The older process is
-/// admitted again once the newer one has been silent for this long. The timeout is longer than any
-/// restart, so that the older process does not take over while the newer one restarts.
+/// Of two processes with the same node id, the older one is refused until the newer one has been
+/// silent for this long. The timeout is longer than a restart, so that the older process does not
+/// take over while the newer one restarts.
 const DUPLICATE_NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on crash reports that are received concurrently. Each is written to a file and synced.
 const CRASH_REPORTS_MAX: usize = 4;
@@ -120,8 +120,8 @@ pub trait Inbox: Send + Sync + 'static {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Whether the public key in a peer's certificate is the key that is pinned (recorded) for that
-    /// node. The certificate itself has already been verified.
+    /// Whether the public key in a peer's certificate is trusted as that node's key. The
+    /// certificate itself has already been verified.
     fn is_key_trusted(&self, certificates: &PresentedCertificates) -> bool;
 
     /// Whether a node that is missing from the local member list may use the control lane. The list
@@ -149,7 +149,7 @@ pub enum NotSent {
     UnknownNode,
     #[error("too much waits for the node already")]
     QueueFull,
-    /// There is no connection, and the last dial failed.
+    /// There is no connection: the last dial failed, or the connection has ended.
     #[error("the node cannot be reached")]
     Down,
     #[error("it is longer than a message may be")]
@@ -183,7 +183,8 @@ pub enum LaneState {
     /// connection has ended. Messages are queued.
     Dialling,
     Up,
-    /// Dialling failed and is retried. Messages are refused.
+    /// The last dial failed, or its connection soon ended. Messages are refused until a redial
+    /// succeeds.
     Down,
 }
 
@@ -531,8 +532,8 @@ impl Shared {
         percent > 0 && rng::nonzero_u64().is_ok_and(|random| random % 100 < u64::from(percent))
     }
 
-    /// Adds a peer that is not a known member. Such a peer may use only the control lane. `None` if
-    /// there are too many peers.
+    /// Returns the peer `node`, and first adds it as a non-member if it is unknown. A non-member
+    /// may use only the control lane. `None` if `add_peer` fails.
     fn add_non_member(self: &Arc<Self>, node: NodeId) -> Option<Arc<Peer>> {
         let mut peers = self.peers.write();
         match peers.get(&node) {
@@ -595,10 +596,9 @@ impl Shared {
         let Some(peer) = self.peer(node) else { return };
         let previous_hint = peer.address_hint.lock().replace(address);
 
-        // Redial only if the peer had no hint yet, to avoid a busy loop. Suppose that peers A and B
-        // have swapped addresses, and both refuse this node. A dial for A then reaches B, which
-        // adds a hint for B. The redial for B fails at the hinted address, tries B's old address
-        // and reaches A. That adds a hint for A, and so on without any backoff.
+        // Redial only if the peer had no hint yet. Without this check, two peers that have swapped
+        // addresses and refuse this node would cause a busy loop: each dial for one peer would
+        // reach the other, add a hint for it, and redial it without backoff.
         if previous_hint.is_none() {
             peer.redial_down_lanes();
         }

@@ -80,9 +80,9 @@ pub fn dns_servers() -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Looks up a name in the hosts file. Hickory's resolver reads that file too, but has two
-/// drawbacks. It still queries DNS if the file lists the name for only one of IPv4 and IPv6. And it
-/// cannot be created without a configured DNS server.
+/// Looks up a name in the hosts file. `TokioResolver` is not used for this, because it cannot be
+/// created without a configured DNS server. It would also query DNS for a name that the file lists
+/// for only one of IPv4 and IPv6.
 fn lookup_in_hosts(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
     let Ok(name) = Name::from_utf8(name) else {
         return Vec::new();

@@ -116,8 +116,8 @@ pub(crate) struct OpenedStorage {
     /// The file for the durability check, which detects whether this node has lost acknowledged
     /// writes.
     pub(crate) durability_file: DurabilityFile,
-    /// The last durable position of each journal (write-ahead log) when the process started. Also
-    /// holds the incarnation number, which increases with every start of the node.
+    /// The incarnation number of this start, and the last durable position of each journal
+    /// (write-ahead log) at that time.
     pub(crate) start_positions: StartPositions,
     pub(crate) clock: WallClock,
     /// The key that authenticates causal contexts. A causal context is the version information that

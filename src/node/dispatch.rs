@@ -111,10 +111,9 @@ impl Node {
             Ok(frame) => {
                 self.cluster.observe_log_timestamp(frame.log_stamp);
 
-                // The purge floor is the watermark up to which tombstones were purged. The response
-                // must not claim a higher floor than the one that applied when its data was read. A
-                // concurrent purge can raise the floor at any time, so read the floor before the
-                // data.
+                // Read the purge floor, up to which tombstones were purged, before reading the
+                // data. Otherwise a concurrent purge could make the response claim a higher floor
+                // than the one that applied to its data.
                 let partition = frame.partition();
                 let purge_floor = partition.map_or(0, |partition| {
                     self.raise_and_get_purge_floor(partition, &frame)
@@ -148,9 +147,9 @@ impl Node {
     /// that Raft replicates). Histories can diverge after a disaster recovery. An id in the
     /// request, such as a bucket id, may then mean different things on the two nodes.
     ///
-    /// For a data request, this node first waits until it has applied the Raft log up to the
-    /// sender's `history_mark`, so that the histories can be compared. Returns false if that wait
-    /// fails.
+    /// Returns true if there is no `history_mark`, or if the request cannot contain such ids. For a
+    /// data request, this node must first apply the Raft log up to the mark. It waits for that only
+    /// while it is serving, and returns false if it remains behind.
     async fn shares_history(
         &self,
         history_mark: Option<HistoryMark>,
@@ -183,9 +182,9 @@ impl Node {
         !history_mark.contradicts(&view.state.sections.history, view.index)
     }
 
-    /// Returns this node's purge floor (the watermark of tombstone purging) for a partition. If the
-    /// request reads objects, first raises this node's floor to the sender's. The sender discards
-    /// any objects that come from a node with a lower floor than its own.
+    /// Returns the partition's purge floor, up to which this node has purged tombstones. A request
+    /// that fetches objects first raises the floor to the sender's, because the sender discards
+    /// objects from a node with a lower floor.
     fn raise_and_get_purge_floor(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
         if matches!(
             frame.request,
@@ -228,9 +227,8 @@ impl Node {
     /// Checks that this node can serve a request, and passes the request to the responsible
     /// subsystem.
     ///
-    /// The futures of rare requests are boxed. Without boxing, this function's future would be as
-    /// large as its largest branch. Every read and write would have to allocate and move that
-    /// future.
+    /// The futures of rare requests are boxed. Otherwise they would enlarge this function's future,
+    /// which every read and write allocates and moves.
     #[expect(clippy::too_many_lines, reason = "a list: one arm for each request")]
     async fn dispatch(&self, sender: NodeId, frame: RequestFrame) -> Response {
         if is_served_in_any_state(&frame.request) {

@@ -21,9 +21,8 @@ use ringfort_runtime::error::NodeError;
 
 /// The delay between attempts to advance the migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A member counts as up or down only once it has been in that state for this long. Until then its
-/// `Liveness` is `Undetermined`, and the migration waits for the member to announce which release
-/// it runs.
+/// A member's `Liveness` is `Undetermined` until it has been up or down for this long. A member
+/// whose recorded release is unsupported has this time to announce a newer one.
 const LIVENESS_SETTLE_TIME: Duration = Duration::from_secs(15);
 /// How often this node logs why the migration is blocked.
 const WARNING_INTERVAL: Duration = Duration::from_secs(20);
@@ -78,10 +77,9 @@ pub async fn raise_format_level(node: &Node) -> Result<(), OlderPeerError> {
         if let Some(obstacle) = obstacle
             && time::mono() >= next_warning_at
         {
-            // Report readiness to systemd, although the node does not serve yet. The migration may
-            // be waiting for machines that have not been started. Without this report,
-            // `systemctl start` would hang, and an operator who starts the machines one by one
-            // would never reach the next one.
+            // Report readiness to systemd early, because the migration may be waiting for machines
+            // that have not been started. Otherwise `systemctl start` would hang, and an operator
+            // who starts the machines one by one would never reach the next one.
             service::notify_ready();
             next_warning_at = time::mono() + WARNING_INTERVAL;
             tracing::warn!(

@@ -75,9 +75,8 @@ pub struct OpenNode {
     pub declaration: NodeDeclaration,
 }
 
-/// Opens or creates a node. Returns when every acknowledged write is readable. `on_poison` creates
-/// one callback per journal. The callback runs if a fatal write error makes that journal unusable
-/// (poisoned).
+/// Opens or creates a node, and returns when every acknowledged write is readable. For each
+/// journal, `on_poison` creates the callback that runs if a write error makes the journal unusable.
 pub async fn open(
     options: NodeOptions,
     on_poison: impl Fn() -> OnPoison,
@@ -86,9 +85,8 @@ pub async fn open(
     unused::finish_cluster_change(&data_dir)?;
 
     let identity_dir = data_dir.subdir("identity");
-    // Check that the directory is not a copy of another machine's, before anything uses its
-    // identity. Peer connections use that identity. So does the supervisor process: after
-    // `record_stage`, it reports any exit of this process to the peers under that identity.
+    // Rule out a copied directory before anything uses its identity. In particular, after
+    // `record_stage` the supervisor process reports crashes to the peers under that identity.
     let other_nodes = check_not_copied(&options, &data_dir, &identity_dir).await?;
     flight::record_stage(Stage::HoldsDataDir);
 
@@ -165,11 +163,11 @@ pub async fn open(
     // At a first start, the store requires that directory to be empty.
     begin_incarnation(&marks_file, incarnation.number, &store);
 
-    // A wall clock that is wrongly ahead would delete values before they expire. So a `WallClock`
-    // without saved history at first trusts the time only up to `previous_start_ms`:
-    // - After a restart, that is the previous incarnation number, which is also a timestamp.
-    // - On a newly joined node it is 0, because the node receives older values from its peers.
-    // - In a new cluster it is `None`: there are no older values, so the clock is trusted at once.
+    // A wall clock that is ahead would expire values early. A `WallClock` without saved history
+    // therefore initially trusts the time only up to `previous_start_ms`, which is:
+    // - after a restart, the time of the previous start (its incarnation number);
+    // - on a newly joined node, 0, because the node receives existing values from its peers;
+    // - in a new cluster, `None` (no limit), because there are no values yet.
     let previous_start_ms = last_start_ms.or(identity.has_joined.then_some(0));
     let clock = WallClock::open(&data_dir.subdir("journal"), previous_start_ms)
         .map_err(io_error("reading what is known of the clock"))?;
@@ -431,9 +429,9 @@ fn require_peer_listener(
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     };
-    // Report a failed bind as transient, because the machine may get the configured address some
-    // time after booting. systemd restarts the service after a transient error. A non-transient
-    // error exits with the status for a bad configuration, which prevents the restart.
+    // A failed bind is transient, because the machine may get the configured address some time
+    // after booting. Without `is_transient`, the exit code would indicate a bad configuration, and
+    // systemd would not restart the service.
     Err(NodeOpenError::NoPeerListener {
         why: reason,
         is_transient: options.peer_listen_address.is_some(),
@@ -505,10 +503,9 @@ fn resolve_addresses(address_source: &AdvertisedAddresses) -> Vec<String> {
     }
 }
 
-/// Saves the incarnation number, which identifies this run of the node. Also restores the purge
-/// floors from the marks file. A purge floor is the watermark up to which tombstones were purged.
-/// The floors must be in place before any replicated write arrives, or that write could resurrect
-/// deleted data.
+/// Saves the incarnation number of this run, and restores the store's tombstone purge watermarks
+/// from the marks file. Call it before any replicated write arrives, because without the watermarks
+/// such a write could resurrect deleted data.
 fn begin_incarnation(marks_file: &MarksFile, incarnation_number: u64, store: &DiskStore) {
     incarnation::save_number(marks_file, incarnation_number);
     marks_file.read(|marks| {
@@ -609,9 +606,9 @@ async fn open_raft_group(
     Ok((group, report))
 }
 
-/// Suspends this node's voting in Raft elections. Voting resumes once `cluster::durability` has
-/// confirmed that the node still has all its earlier votes and log entries. Call this function
-/// before the Raft group handles messages. Returns whether there are other voters.
+/// Suspends this node's Raft voting if there are other voters, and returns whether there are. Must
+/// be called before the Raft group handles messages. Voting resumes once `cluster::durability` has
+/// confirmed that the node has lost no votes or log entries.
 fn suspend_voting(group: &Group, identity: &Identity, durability_file: &DurabilityFile) -> bool {
     let has_other_voters = identity.is_initialized && group.has_other_voters();
     if has_other_voters {

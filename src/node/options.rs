@@ -28,7 +28,7 @@ pub struct NodeOptions {
     pub is_layout_commit_manual: Option<bool>,
     /// All other settings of this node.
     pub config: Config,
-    /// The token of a cluster to join. A node that is already in that cluster uses the token only
-    /// to detect cloning. It checks that no node at the token's addresses has the same node id.
+    /// The token of a cluster to join. A node that is already in that cluster only probes the
+    /// token's addresses, to detect whether its data directory is a copy.
     pub join_token: Option<JoinToken>,
 }

@@ -3,9 +3,8 @@
 //! commands behind is merely lagging. Two nodes with different state after the same commands have
 //! diverged, which must never happen.
 //!
-//! Two digests are comparable only if they come from the same release and the same log index. This
-//! module does not compare user data, because nodes own different partitions. User data is compared
-//! by anti-entropy repair.
+//! Two digests are comparable only if they come from the same release and the same log index. User
+//! data is left to anti-entropy repair, because nodes own different partitions.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

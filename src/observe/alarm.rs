@@ -337,9 +337,9 @@ impl Alarm {
         }
     }
 
-    /// Like [`Self::key`], but with a placeholder for the node if one common cause can raise this
-    /// alarm on several nodes. The alarms of those nodes then share a key, so they are reported
-    /// only once, for example in one SNMP trap.
+    /// The key under which this alarm is reported only once, for example in one SNMP trap. It is
+    /// shared across nodes if the code usually has a cause common to several nodes, and the alarm
+    /// has no parent. Otherwise it is [`Self::key`].
     pub fn deduplication_key(&self) -> AlarmKey {
         let is_mergeable =
             self.code.has_common_cause() && self.node.is_some() && self.parent_code.is_none();
@@ -355,7 +355,8 @@ impl Alarm {
         }
     }
 
-    /// Whether both alarms have the same cause, and should be shown as one.
+    /// Whether both alarms should be shown as one: they share a deduplication key, and their
+    /// details (if both have any) point to the same cause.
     pub fn has_same_cause_as(&self, other: &Self) -> bool {
         self.deduplication_key() == other.deduplication_key()
             && (self.lacks_details()
@@ -363,8 +364,8 @@ impl Alarm {
                 || is_same_cause(self.code, &self.facts, &other.facts))
     }
 
-    /// Whether the alarm lacks details. That is the case for a gossiped alarm, because gossip
-    /// carries only the alarm's code.
+    /// Whether the alarm lacks details. A gossiped alarm does, because gossip carries only its
+    /// code.
     fn lacks_details(&self) -> bool {
         self.facts.digest.is_none()
     }

@@ -1,7 +1,7 @@
 //! Measures availability: the share of time in which all data could be read and written. Each
 //! machine records what it observes. A moment counts as up if any machine observed the cluster as
-//! up. That rule handles network partitions: the minority observes the cluster as down, even while
-//! the majority is serving. A moment that no machine observed counts as down.
+//! up, because in a network partition the majority serves while the minority sees an outage. A
+//! moment that no machine observed counts as down.
 
 use ringfort_base::sort;
 use serde::{Deserialize, Serialize};
@@ -94,9 +94,8 @@ impl Summary {
         sort::by_key(&mut spans, |span| span.from_ms);
         let up_spans = || spans.iter().filter(|span| span.cause.is_none());
 
-        // End the summary at the earliest of the running machines' last checks. A later moment
-        // might wrongly count as down: a machine whose next check is still to come may yet record
-        // that moment as up.
+        // End the summary at the last moment that every running machine has checked. A later moment
+        // could wrongly count as down, because a machine may still record it as up.
         let latest_ms = spans
             .iter()
             .map(|span| span.to_ms)

@@ -131,9 +131,9 @@ impl CrashId {
 
     /// The key that sorts reports, oldest first.
     ///
-    /// A report dated more than a day in the future comes from a wrong clock, and counts as the
-    /// oldest. Otherwise it would outlive correctly dated reports, because the oldest are deleted
-    /// first. The one-day margin tolerates a peer whose clock is set to the wrong time zone.
+    /// A report dated more than a day in the future comes from a wrong clock. It sorts first, so
+    /// that it is deleted before correctly dated reports. The one-day margin tolerates a peer whose
+    /// clock is set to the wrong time zone.
     pub fn sort_key(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
@@ -393,9 +393,8 @@ impl Report {
     /// limits.
     #[must_use]
     pub fn finalize(self) -> Self {
-        // The fingerprint must not depend on the app's version, so replace the version in the
-        // reason with a constant. `fingerprint` itself only replaces numbers with `#`, which would
-        // leave `2.0` and `2.0.0-beta` different: `#.#` and `#.#.#-beta`.
+        // Replace the app's version with a constant, so that the fingerprint does not depend on it.
+        // `fingerprint` masks numbers, but would still distinguish `2.0` from `2.0.0-beta`.
         let normalized_reason = match &self.app_version {
             Some(version) => self
                 .reason
@@ -582,10 +581,9 @@ impl Short {
     }
 }
 
-/// Redacts the setup code, the secret needed to create the first user. The node prints the code to
-/// standard error, so it can end up in a report's log. Reports must not contain it, because they
-/// are sent to the vendor's support. Older releases did not redact the code, so stored reports are
-/// also redacted when they are read.
+/// Redacts the setup code, the secret needed to create the first user. The node prints it to
+/// standard error, so it can end up in a report's log, and reports are sent to the vendor. Stored
+/// reports are redacted on reading too, because older releases kept the code.
 fn redact_setup_code(log_line: &mut String) {
     if let Some((before, rest)) = log_line.split_once(" code=\"") {
         *log_line = format!(
@@ -595,9 +593,9 @@ fn redact_setup_code(log_line: &mut String) {
     }
 }
 
-/// Turns `text` into one printable line of at most `max_bytes`. The result has no characters that
-/// move a terminal's cursor or change the text direction. Without control characters, the result at
-/// most doubles in size when it is encoded as JSON. That bounds the size of a report.
+/// Turns `text` into one printable line of at most `max_bytes`, by replacing the characters that
+/// move a terminal's cursor or change the text direction. JSON encoding at most doubles the size of
+/// such a line, which bounds the size of a report.
 pub fn printable_line(text: String, max_bytes: usize) -> String {
     let is_unprintable = |c: char| {
         c.is_control()

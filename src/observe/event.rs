@@ -27,10 +27,9 @@ const RETAINED_EVENTS_MAX: usize = 1000;
 /// A burst of repairs has ended once this many consecutive calls of [`RepairAccumulator::observe`]
 /// see no new repair. A repair reconciles a key whose replicas differed.
 const REPAIR_IDLE_CHECKS: u8 = 3;
-/// Each node reports its repairs at most once in this interval, so that even constant repairs do
-/// not flood the timeline. A much longer interval would delay a report too far beyond the event
-/// that caused the repairs. The timeline links the two only if they are at most
-/// `TIMELINE_CAUSE_WINDOW_MS` apart.
+/// Each node reports its repairs at most once in this interval, so that they do not flood the
+/// timeline. The interval must not be much longer, because the timeline links a report to its cause
+/// only within `TIMELINE_CAUSE_WINDOW_MS`.
 const REPAIR_REPORT_INTERVAL_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
@@ -670,9 +669,8 @@ pub struct EventReplay {
 }
 
 impl RecentEvents {
-    /// Appends `event`, whose sequence number must be [`Self::last_seq`] + 1. An event of a
-    /// persistent kind may still be waiting for its write to disk, so only other persistent events
-    /// can evict it.
+    /// Appends `event`, whose sequence number must be [`Self::last_seq`] + 1. A persistent event is
+    /// evicted only by newer persistent events, because it may not be written to disk yet.
     pub fn push(&mut self, event: NumberedEvent) {
         self.last_seq = event.seq;
         self.events.push_back(event);
@@ -703,8 +701,9 @@ impl RecentEvents {
         self.last_seq
     }
 
-    /// The events after `seq`. A `seq` above [`Self::last_seq`] must come from another node or an
-    /// earlier process. In that case, the replay reports a gap.
+    /// The events after `seq`. Reports a gap and returns all replayable events if `seq` is too old
+    /// or above [`Self::last_seq`]. Such a high `seq` comes from another node or an earlier
+    /// process.
     pub fn replay_after(&self, seq: u64) -> EventReplay {
         let has_gap = seq > self.last_seq || seq < self.newest_expired_seq();
         let after_seq = if has_gap {

@@ -4,13 +4,12 @@
 
 use std::collections::BTreeMap;
 
-/// The number of lines that one call site may log in a burst. A burst of this size is still
-/// readable.
+/// The number of lines that one call site may log in a burst. A person can still read this many.
 const SITE_BURST_LINES: u32 = 500;
 /// The sustained rate of one call site. Further lines are dropped and counted.
 const SITE_LINES_PER_SECOND: u32 = 50;
-/// The minimum interval between two drop reports of a call site. A call site also counts as quiet
-/// once it has logged nothing for this long.
+/// The minimum interval between two drop reports of a call site. A call site counts as quiet once
+/// it has not tried to log for this long.
 const DROP_REPORT_INTERVAL_MS: u64 = 1000;
 
 const TOKENS_PER_LINE: u64 = 1000;

@@ -116,7 +116,8 @@ impl LogRecord {
     }
 }
 
-/// Reads only the leading JSON members of a line. `None` if the line is invalid.
+/// Reads only the leading JSON members of a line. Returns `None` if they are malformed or the line
+/// does not end with `}`. The rest of the line is not validated.
 pub fn parse_head(line: &[u8]) -> Option<LineHead> {
     let rest = line.strip_prefix(b"{\"stamp\":\"")?;
     let (stamp_hex, rest) = rest.split_at_checked(16)?;

@@ -213,7 +213,8 @@ impl Series {
         (category, Some(phrase))
     }
 
-    /// The resources that the series is about. The caller comes last.
+    /// The resources that the series concerns, in this order: the app, the component and the
+    /// caller. Each may be absent.
     pub fn resources(&self) -> Vec<Resource> {
         let app_resource =
             (self.activity == APP_CALLS || self.kind.belongs_to_app()).then_some(Resource::APP);
@@ -251,10 +252,10 @@ impl Series {
         !self.token.is_empty() && !self.is_sent_by_app() && !is_successful_batch
     }
 
-    /// Returns how far downstream of a client request the counted work is. For example, a request
-    /// (stage 0) calls an app function (1). The function enqueues a job (2), and a worker runs the
-    /// job (3). Gauges are stage 0, and all other work is stage 4. When several rates fall
-    /// together, the series with the lowest stage is taken as the cause.
+    /// Returns how far downstream of a client request the counted work is: 0 for client requests
+    /// and gauges, 1 for app functions, 2 for enqueuing jobs, 3 for running jobs and delivering to
+    /// sinks, and 4 for anything else. When several rates fall together, the series with the lowest
+    /// stage is taken as the cause.
     fn processing_stage(&self) -> u8 {
         match self.activity.as_str() {
             JOB_TAKES | JOB_REPORTS | JOB_ATTEMPTS | "starts of jobs" | "job runs" => 3,

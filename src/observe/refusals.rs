@@ -21,8 +21,8 @@ pub mod recent;
 pub const GROUPS_MAX: usize = 256;
 /// The longest pause within a streak of refusals. After a longer pause, a new streak begins.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
-/// The minimum quiet time that ends a streak. A streak with many refusals ends once it has been
-/// quiet for three times its longest pause, but never sooner than this.
+/// A streak with many refusals ends once it has been quiet for three times its longest pause. That
+/// time is clamped between this minimum and `PAUSE_MS_MAX`.
 const QUIET_MS_MIN: u64 = 15_000;
 /// The thresholds for a long streak, as `(refusal count, duration in milliseconds)`. A streak must
 /// reach both. A retrying program does that, but a person who mistypes does not.
@@ -229,9 +229,9 @@ impl RefusalTable {
         streak.last_ms = streak.last_ms.max(monotonic_ms);
     }
 
-    /// If the table is full, evicts one group. Groups that have stopped failing are evicted first,
-    /// then those with the fewest refusals. So a client that keeps inventing bucket names cannot
-    /// evict a group that keeps failing: each invented name creates a group with only one refusal.
+    /// If the table is full, evicts one group. Prefers groups whose streak is over, then those with
+    /// the fewest refusals. A client that keeps inventing bucket names creates groups with one
+    /// refusal each, so it cannot evict a group that keeps failing.
     fn evict_if_full(&mut self, monotonic_ms: u64) {
         if self.groups.len() < GROUPS_MAX {
             return;

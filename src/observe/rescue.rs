@@ -28,8 +28,8 @@ const RESTART_PAUSES: [Duration; 5] = [
     Duration::from_secs(5),
 ];
 
-/// The pause before a restart. `previous_exit_count` is the number of consecutive early exits, not
-/// counting the exit that caused this restart.
+/// The pause before a restart. `previous_exit_count` is the number of consecutive exits within
+/// `HEALTHY_UPTIME` of a start, not counting the exit that caused this restart.
 pub fn restart_pause(previous_exit_count: u32) -> Duration {
     let index = usize::try_from(previous_exit_count).unwrap_or(usize::MAX);
     RESTART_PAUSES

@@ -21,8 +21,8 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-/// Reports of the same change become one entry if they are at most this far apart. Nodes may see
-/// the same change a few seconds apart.
+/// How far apart two nodes' reports may be to count as the same change. The limit does not apply to
+/// reports with a `change_number`, or to a presumed crash.
 const MERGE_WINDOW_MS: u64 = 10_000;
 /// How long after its end a condition, such as a node being down, still counts as a possible cause.
 /// The margin is needed because an alarm is raised a few seconds after its cause.
@@ -165,9 +165,8 @@ impl TimelineEntry {
         self.alarm_code.as_deref().and_then(Code::from_name)
     }
 
-    /// Whether this entry reports a presumed crash: at its next start, the node inferred that it
-    /// had crashed, but found no crash report. If a peer has reported the same crash, the peer's
-    /// report is more precise.
+    /// Whether this entry is about a crash that the node only inferred at its next start, because
+    /// it found no crash report. A peer's report of the same crash is more precise.
     fn is_presumed_crash(&self) -> bool {
         self.facts.crash == Some(CrashCause::Unrecorded)
     }
@@ -187,9 +186,8 @@ impl TimelineEntry {
             || resource::contains_all(&self.facts.resources, &other.facts.resources))
     }
 
-    /// The node to compare when merging reports, which is normally `self.node`. Returns `None` for
-    /// an alarm that one common cause can raise on many nodes, so that the alarms of all those
-    /// nodes are merged.
+    /// The node to compare when merging reports. Returns `None` for an alarm that one cause can
+    /// raise on many nodes, so that their alarms can be merged.
     fn merge_key_node(&self) -> Option<NodeId> {
         if self.code().is_some_and(Code::has_common_cause) {
             None
@@ -300,9 +298,9 @@ fn is_duplicate(timeline: &[LinkedEntry], index: usize, entry: &TimelineEntry) -
     let is_in_merge_window =
         entry.change_number > 0 || distance_ms(existing_entry) <= MERGE_WINDOW_MS;
 
-    // A node reports a presumed crash only at its next start, possibly long after its peers have
-    // reported the crash. Such a late report is still a duplicate. But if the node also started at
-    // some time between the two reports, it has crashed twice, and they describe different crashes.
+    // A node reports a presumed crash only at its next start, so the report may be a duplicate of a
+    // much older report by a peer. But if the node was up between the two reports, it has crashed
+    // twice.
     let is_restart = |linked_entry: &LinkedEntry| {
         let is_start = matches!(
             linked_entry.entry.kind(),
@@ -331,9 +329,11 @@ struct CauseRule {
     /// The cause may also be reported after its effect. For example, a node reports its crash only
     /// after it has restarted. The search for such a cause ends shortly after the node is up again.
     may_lag_until_up: bool,
-    /// The cause may also be reported up to `MERGE_WINDOW_MS` after its effect. This flag also
-    /// stops the backward search at the node's latest `MemberSuspect` or `MemberDown` entry,
-    /// because a start before an outage does not explain why the node is up again.
+    /// The cause may also be reported up to `MERGE_WINDOW_MS` after its effect. Used for a node's
+    /// start or join.
+    ///
+    /// An earlier entry counts only if it follows the node's latest `MemberSuspect` or `MemberDown`
+    /// entry, because a start before an outage does not explain why the node is up again.
     may_lag_briefly: bool,
     /// If set, the cause must be reported after the effect, with at most this delay.
     report_delay_max_ms: Option<u64>,
@@ -454,8 +454,8 @@ fn cause_has_ended(timeline: &[LinkedEntry], cause_index: usize, effect_index: u
                 end.kind() == Some(Kind::NodeStarted) && end.node == Some(cause.reporter);
             is_cleared || has_restarted
         }),
-        // When node A restarts, it reports `MemberUp` for each peer B, even if B started long ago.
-        // B's start explains only the first `MemberUp` for B, and not such a later report.
+        // A node's start explains only the first `MemberUp` entry about that node. A later one may
+        // come from a restarted peer, which reports every node that it finds as up.
         Some(Kind::NodeStarted) if is_member_up => {
             possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
         }
@@ -473,18 +473,18 @@ fn explains_crash(crash: &TimelineEntry, alarm: &TimelineEntry) -> bool {
     }
 }
 
-/// Finds the cause of `timeline[index]`. Tries the rules in order, and returns the first match.
-/// Each rule selects the nearest matching entry before the effect. If there is none, some rules
-/// accept an entry after the effect.
+/// Finds the cause of `timeline[index]`. Except for a layout commit, the first rule that matches
+/// wins. A rule selects the nearest matching entry before the effect. Some rules also accept an
+/// entry after the effect.
 fn find_cause(timeline: &[LinkedEntry], index: usize) -> Option<EntryId> {
     let effect = &timeline.get(index)?.entry;
     let mut candidates = rules::possible_causes(effect)
         .into_iter()
         .filter_map(|rule| rule.find_match(timeline, index, effect));
 
-    // A new layout (the assignment of partitions to nodes) is committed right after its cause, so
-    // ignore the order of the rules and take the latest candidate. For example, if a bucket is
-    // created and then a node joins, the join is the cause.
+    // A new partition layout is committed right after its cause, so take the latest candidate,
+    // whichever rule found it. For example, if a bucket is created and then a node joins, the join
+    // is the cause.
     let is_layout_commit = effect.kind() == Some(Kind::LayoutCommitted);
     let cause = if is_layout_commit {
         candidates

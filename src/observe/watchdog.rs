@@ -1,7 +1,7 @@
 //! The supervisor process uses the watchdog to detect a hung worker process. The worker increments
 //! two heartbeat counters: one for the process, and one for its async runtime. The worker is hung
-//! if only the process counter advances. If neither counter advances, the worker is frozen or
-//! starved of CPU. The watchdog does not kill such a worker, because the worker may only be slow.
+//! if only the process counter advances. If neither advances, the worker is not killed, because it
+//! may only be suspended or starved of CPU.
 
 use std::time::Duration;
 

@@ -226,9 +226,9 @@ impl CodeSet {
     /// nodes should take over its work.
     const IMPAIRED_BIT: u128 = 1 << 63;
 
-    /// Removes the codes that gossip cannot carry at `level`, the cluster's data format version.
-    /// Below level 4, a peer may decode the set as a `u64`. That works if only the low 64 bits are
-    /// set, because postcard then encodes a `u128` exactly like a `u64`.
+    /// Keeps only the low 64 bits if `level`, the cluster's data format version, is below 4. Peers
+    /// at those levels may decode the set as a `u64`, which works because postcard encodes a `u128`
+    /// below 2^64 exactly like a `u64`.
     #[must_use]
     pub fn for_level(self, level: FormatLevel) -> Self {
         if level >= FormatLevel::FOUR {
@@ -488,8 +488,8 @@ impl Code {
                     .caused_by(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
             }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
-            // No raise delay, so that a clock jump is reported at once. The alarm's other trigger,
-            // skew between nodes, is already delayed by the code that detects it.
+            // No raise delay, so that a clock jump is reported at once. For skew between nodes, the
+            // detecting code applies its own delay.
             Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
                 .with_delays_ms(0, 15_000),
             // The raise delay ignores a broken connection that is restored within a second or two.
@@ -675,8 +675,9 @@ impl Code {
         }
     }
 
-    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. Only the
-    /// text of such an alarm's cause names the affected token, bucket or job.
+    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. The code
+    /// alone does not tell which token, bucket or job is affected, so callers also need the text of
+    /// the alarm's cause.
     pub fn is_about_usage(self) -> bool {
         matches!(
             self,
@@ -729,8 +730,7 @@ impl Code {
     }
 
     /// The delays for raising and clearing the alarm. A condition that is already measured over a
-    /// period needs no raise delay. A condition that is a yes-or-no state, rather than a
-    /// measurement, needs no clear delay.
+    /// period usually has no raise delay, and a yes-or-no state usually has no clear delay.
     pub fn delays(self) -> AlarmDelays {
         self.properties().delays
     }

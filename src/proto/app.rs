@@ -75,10 +75,9 @@ pub struct AppStateV3 {
     /// Whether a restore from a backup has suspended the app. No code of the app runs until an
     /// admin starts it.
     pub is_suspended: bool,
-    /// The buckets that accept pending writes even if the active version does not declare them. An
-    /// app object (a stored class instance) requests writes with `me.put` and `me.enqueue`, but
-    /// they are performed later. By then, a version that does not declare the target bucket may be
-    /// active.
+    /// The buckets to which app objects' pending writes may be delivered even if the active version
+    /// does not declare them. Writes from `me.put` and `me.enqueue` are delivered asynchronously,
+    /// possibly after another version has been deployed.
     pub writable_buckets: BTreeSet<String>,
 }
 
@@ -107,9 +106,8 @@ impl Server {
     }
 }
 
-/// Returns the function name in a target of the form `app:EXPORT`, which refers to a function that
-/// the app exports. Returns `None` for other targets, such as URLs. A target is the `call` option
-/// of a task or the `to` option of a sink.
+/// Returns the name of the app's exported function in a target of the form `app:EXPORT`, or `None`
+/// for other targets, such as URLs. A target is a task's `call` option or a sink's `to` option.
 pub fn export_name_of(target: &str) -> Option<&str> {
     target
         .strip_prefix("app:")

@@ -19,8 +19,8 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 200;
 /// How long a lease lasts. When it expires, the next caller gets a [`Ticket`] to compute the
 /// result.
 pub const LEASE_MS: u64 = 30_000;
-/// The maximum number of leases on one node. Beyond it, the oldest lease ends early, and its result
-/// may be computed twice.
+/// The maximum number of leases on one node, including recently released ones. Beyond it, the
+/// oldest lease ends early, and its result may be computed twice.
 const LEASES_MAX: usize = 100_000;
 /// The internal bucket for invalidation markers. When a client explicitly invalidates a result, a
 /// marker is written here.
@@ -38,9 +38,9 @@ pub struct SourcesDigest([u8; 16]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ComputationId(pub u64);
 
-/// Identifies the latest explicit invalidation of a result, by its invalidation marker. An
-/// invalidation also deletes the result, but that tombstone is too short-lived to serve this
-/// purpose: a later result overwrites it, or garbage collection removes it within seconds.
+/// Identifies the latest explicit invalidation of a result, by its invalidation marker. The
+/// tombstone of the invalidated result cannot be used for this, because a later result overwrites
+/// it or garbage collection removes it within seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastInvalidation(u64);
 
@@ -64,9 +64,8 @@ impl LastInvalidation {
 }
 
 impl SourcesDigest {
-    /// Hashes each source's key, ETag and fingerprint (the hash of its stored object). ETags alone
-    /// are not enough (the ABA problem): if an absent key is created and deleted again, it has its
-    /// original ETag.
+    /// Hashes each source's key, its ETag, and the fingerprint of its stored object. The ETag alone
+    /// would miss a key that was created and deleted again (the ABA problem).
     pub fn of<'s>(
         sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>,
         now_ms: u64,
@@ -83,8 +82,8 @@ impl SourcesDigest {
     }
 
     /// Returns the id for computing the result at `result_key` from these sources. An invalidation
-    /// changes the id, so later callers take a new lease instead of waiting for an earlier
-    /// computation. Waiting would be useless, because that computation's result will be refused.
+    /// changes the id, so that later callers do not wait for an earlier computation, whose result
+    /// will be refused.
     pub fn computation_id(
         self,
         result_key: &IndexKey,

@@ -2,16 +2,14 @@
 //! (external consumers) at least once. This module has the state machines, without I/O.
 //! `features::sinks` drives them, and so does the simulator (`tests/sim/node/log.rs`).
 //!
-//! 1. The node that creates a new version of a key also creates a log [`entry`]. An entry is an
-//!    immutable object in the key's partition, so it has the same owners (replica nodes) as the
-//!    key. An owner counts towards the write's quorum only if it has stored both the version and
-//!    the entry. The owner must store the entry even if a later write has already replaced that
-//!    version. If the write is retried or needs another round, each attempt creates its own entry.
-//!    Hinted handoff, repair, partition handoff and recovery move entries like any other object.
-//! 2. A new sink receives an initial copy of the bucket. Adding the sink also raises the epoch
-//!    (configuration version) of every partition, which restarts the writes in progress. So the
-//!    sink misses no write: a finished write is part of the copy, and a restarted write creates an
-//!    entry for the sink.
+//! 1. The node that creates a new version of a key also creates a log [`entry`], one for each
+//!    attempt or round of the write. An entry is an immutable object in the key's partition, so it
+//!    is replicated, handed off and repaired like any other object.
+//!    An owner (replica) counts towards the write's quorum only if it has stored both the version
+//!    and the entry. It stores the entry even if a later write has already replaced the version.
+//! 2. A new sink receives an initial copy of the bucket. Adding the sink raises the configuration
+//!    epoch of every partition, which restarts the writes in progress. The sink thus misses no
+//!    write: a finished write is in the copy, and a restarted write creates an entry for the sink.
 //! 3. A partition's first live owner sends the partition's entries to the sinks ([`delivery`]). It
 //!    saves the delivery [`progress`] as another stored object.
 //! 4. An entry is *removable* once the saved progress shows that no sink needs it. Each owner

@@ -120,7 +120,8 @@ impl Token {
 /// A person who signs in to the console.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// An Argon2id hash in PHC string format, or [`NO_PASSWORD`].
+    /// An Argon2id hash in PHC string format, or [`NO_PASSWORD`]. A single sign-on (OIDC) user has
+    /// a hash of their identity here, which no password matches.
     pub password_hash: String,
     pub scopes: Vec<Scope>,
     /// The creation time, by the wall clock.
@@ -268,7 +269,7 @@ pub enum Command {
     RemoveToken {
         id: u64,
     },
-    /// Adds a user or replaces its password and scopes.
+    /// Adds a user, or replaces its password and scopes. A new password ends the user's sessions.
     PutUser {
         name: String,
         user: User,
@@ -392,9 +393,11 @@ pub enum Command {
         old: Box<restore::UnfinishedRestore>,
         new: Box<restore::UnfinishedRestore>,
     },
-    /// Applies `command` on behalf of the author `by`, and adds an audit entry if the command
-    /// changes anything. `record` is the entry's machine-readable part. Only an author on the local
-    /// control socket may remove or demote the last admin.
+    /// Applies `command` on behalf of the author `by`, and adds an audit entry unless the command
+    /// had no effect. `record` is the entry's machine-readable part.
+    ///
+    /// A command that removes or demotes the last admin is refused, unless it came through the
+    /// local control socket.
     Audited {
         by: Attribution,
         audit_text: String,
@@ -464,9 +467,8 @@ impl Applied {
     }
 }
 
-/// In older audit texts, this marker precedes a token's areas (the buckets and key prefixes that
-/// the token is restricted to). Newer texts do not match it, because they put the areas in curly
-/// quotes instead of backticks.
+/// Precedes the list of buckets and key prefixes that a token is restricted to, in older audit
+/// texts only. Newer texts put those names in curly quotes instead of backticks.
 pub const TOKEN_AREAS_MARKER: &str = ", only in `";
 
 impl State {
@@ -617,10 +619,10 @@ impl State {
                 self.sections.operations.apply_audit_entry(&entry);
             }
 
-            // Below format level 4, `sections.operations` (admin operations in progress) is not
-            // stored, and a restarted node rebuilds it from the audit logs. All nodes must have the
-            // same state, so a running node also rebuilds it whenever a log evicts entries. An
-            // eviction shows as a change of the log's anchor (the start of its hash chain).
+            // Below format level 4, `sections.operations` is not stored, and a restarted node
+            // rebuilds it from the entries left in the audit logs. To reach the same state, a
+            // running node rebuilds it whenever a log evicts entries, which moves that log's
+            // anchor.
             if self.level() < FormatLevel::FOUR
                 && anchors_before != (self.audit.anchor(), self.access_audit.anchor())
             {

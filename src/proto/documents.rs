@@ -5,10 +5,10 @@
 //! started last; on a tie, the higher version number wins. A version that starts in the future is
 //! *staged*.
 //!
-//! The history of all documents is *sealed* (immutable) up to one common time, `sealed_until_ms`.
-//! No command can change which version was in force at or before that time, so all nodes agree
-//! about that period. The only exception is [`DocumentCommand::ResetSeal`]. It moves that time (the
-//! *seal*) back after a wrong clock has pushed it into the future.
+//! The history of all documents is immutable up to one common time, the *seal* (`sealed_until_ms`).
+//! No command can change which version was in force up to the seal, so all nodes agree about that
+//! period. The only exception is [`DocumentCommand::ResetSeal`], which moves the seal back after a
+//! wrong clock has pushed it into the future.
 
 use std::collections::BTreeMap;
 
@@ -37,9 +37,9 @@ pub const DOCUMENTS_MAX: usize = 64;
 /// The maximum total size of the bodies that are not archived: those of current and staged
 /// versions. Every node holds them in memory.
 const IN_MEMORY_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// The maximum number of versions of all documents together. It allows ten changes a day for
-/// thirteen years. That many versions take about 5 MB of the control state (the cluster metadata
-/// that Raft replicates to every node).
+/// The maximum number of versions of all documents together, except that a removal is always
+/// accepted. It allows ten changes a day for thirteen years, which take about 5 MB of the
+/// Raft-replicated control state.
 const VERSIONS_MAX: usize = 50_000;
 /// How far in the past a requested start time may be. A start time within this tolerance is treated
 /// as "now", because a request takes time and clocks differ.
@@ -278,9 +278,11 @@ impl Document {
         .then_some(current)
     }
 
-    /// Checks that `base_version`, the version that the author last saw, is either in force or the
-    /// newest staged version. `base_version` may be `None` only if no version is staged. This warns
-    /// the author of a staged version, which would later replace the author's change.
+    /// Checks that `base_version`, the version that the author last saw, is the version in force or
+    /// the newest staged one.
+    ///
+    /// `None` is refused while a version is staged, so that the author learns of a version that
+    /// would later replace their change.
     fn check_base_version(
         &self,
         name: &str,
@@ -327,7 +329,7 @@ impl Documents {
         self.all.values().flat_map(|document| &document.versions)
     }
 
-    /// The start time of each version that starts after the sealed period.
+    /// The start time of each uncancelled version that starts after the seal.
     pub fn unsealed_start_times(&self) -> impl Iterator<Item = u64> {
         self.all
             .values()
@@ -434,9 +436,8 @@ impl Documents {
         let was_staged = draft
             .from_ms
             .is_some_and(|requested_ms| requested_ms > now_ms);
-        // A node whose clock is behind the seal uses the seal as the current time. So moving the
-        // seal to an unstaged version's start puts that version in force on every node at once. For
-        // a staged version, the seal moves only to `now_ms`.
+        // Moving the seal to an unstaged version's start puts that version in force on every node
+        // at once, because a node whose clock is behind the seal uses the seal as the current time.
         self.sealed_until_ms = if was_staged { now_ms } else { from_ms };
 
         let Draft {
@@ -550,9 +551,9 @@ impl Documents {
     }
 
     /// Moves the seal back to `at_ms`, after a clock that was ahead has pushed it into the future.
-    /// That clock may also have given a future start time to versions that were meant to start at
-    /// once. Those start times move back to `at_ms` too, so that the versions stay in force. A
-    /// version that its author scheduled (`was_staged`) keeps its start time.
+    ///
+    /// That clock may also have given future start times to versions that were meant to start at
+    /// once (not `was_staged`). Those move back to `at_ms` too, so that the versions stay in force.
     fn reset_seal(&mut self, at_ms: u64) -> Applied {
         if !self.has_documents() {
             return Applied::Unchanged;

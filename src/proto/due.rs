@@ -59,14 +59,14 @@ impl Cursor {
             (self.start_ms, self.last_full_search_ms) = (0, now_ms);
         }
 
-        // A row may be written just before the clock jumps forward, and be indexed just after. Its
-        // due time then lies far behind the cursor. To find such a row, all searches within
-        // `OVERLAP_MS` after a jump start from the time before the jump. The first search also
-        // counts as a jump, because `last_search_ms` starts at 0.
+        // A long gap between searches counts as a forward jump of the clock. So does the first
+        // search, because `last_search_ms` starts at 0.
         let previous_search_ms = std::mem::replace(&mut self.last_search_ms, now_ms);
         if now_ms >= previous_search_ms + FULL_SEARCH_INTERVAL_MS {
             self.last_jump_ms = Some((previous_search_ms, now_ms));
         }
+        // A row written just before a jump may be indexed just after it, far behind the cursor. To
+        // find it, searches within `OVERLAP_MS` after the jump start from the time before the jump.
         if let Some((before_jump_ms, after_jump_ms)) = self.last_jump_ms
             && now_ms.abs_diff(after_jump_ms) < OVERLAP_MS
         {

@@ -14,7 +14,7 @@
 //!
 //! The sweeper never deletes a chunk of a current file, even if clocks are wrong. An upload id is
 //! added to its row before the first chunk is written, and a dropped id is never added again. So if
-//! the row does not refer to a listed chunk's upload, that upload was dropped for good.
+//! the row does not refer to a listed chunk's upload, that upload was permanently dropped.
 //!
 //! `features::files` performs these steps, and so does the simulator in `tests/sim/world/files.rs`.
 
@@ -29,9 +29,9 @@ use ringfort_base::id::BucketId;
 mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
-/// The chunk size, which is part of the stored format. It is small for two reasons. Each slow
-/// download holds one chunk in memory. And a scan of any bucket reads one entry past that bucket's
-/// end, so it may read a whole chunk needlessly.
+/// The chunk size, which is part of the stored format. It is small for two reasons:
+/// - Each slow download holds one chunk in memory.
+/// - A scan of any bucket reads one entry past that bucket's end, and that entry may be a chunk.
 pub const CHUNK_BYTES: usize = 64 * 1024;
 /// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;
@@ -184,9 +184,8 @@ impl Precondition {
 /// A change to a file's row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// Registers an upload. Do not retry this edit after an unknown outcome. A delayed first
-    /// attempt could take effect after the upload was dropped, and so add the dropped id to the row
-    /// again.
+    /// Registers an upload. Do not retry this edit after an unknown outcome: a delayed first
+    /// attempt could add the upload's id to the row again after it was dropped.
     Begin(UploadExtent, Precondition),
     /// A heartbeat that keeps a running upload from expiring.
     Renew(UploadId),
@@ -196,8 +195,8 @@ pub enum Edit {
     Abort(UploadId),
     /// Drops the current version and the replaced ones.
     Delete(Precondition),
-    /// Pins the current version: it is retained for [`VERSION_RETENTION_MS`], however often the
-    /// file changes.
+    /// Pins the current version: it is retained for [`VERSION_RETENTION_MS`], even if the file is
+    /// replaced or deleted. Only the latest `REPLACED_VERSIONS_MAX` pins are kept.
     Pin,
     /// Drops the retained uploads whose retention has ended.
     Expire,
@@ -344,9 +343,8 @@ impl FileMetadata {
 }
 
 impl RetainedUpload {
-    /// Whether the retention has ended. An upload whose `since_ms` is far in the future also counts
-    /// as expired. Such a time comes from a wrong clock, and would keep the chunks on disk too
-    /// long.
+    /// Whether the retention has ended. A `since_ms` far in the future also counts as expired,
+    /// because otherwise a wrong clock could keep the chunks on disk too long.
     fn has_expired(&self, now_ms: u64) -> bool {
         let retention_ms = if self.reason == RetentionReason::Uploading {
             UPLOAD_STALL_TIMEOUT_MS

@@ -266,15 +266,15 @@ impl HubState {
     }
 
     /// Records the hub's current `request`, and marks any other open request as withdrawn. Returns
-    /// `request` if it is new and within the daily limit.
+    /// `request` if it is new and within the daily limit. A repeated request keeps its original
+    /// `reason`.
     fn receive_request(
         &mut self,
         request: Option<BundleRequest>,
         at_ms: u64,
     ) -> Option<BundleRequest> {
         // A withdrawn request reopens if the hub repeats it, because the withdrawal may have come
-        // from an older response that was applied out of order. A reopened request keeps its
-        // original `reason` text.
+        // from an older response that was applied out of order.
         let undecided_statuses = [RequestStatus::Open, RequestStatus::Withdrawn];
         for record in &mut self.requests {
             if !undecided_statuses.contains(&record.status) {
@@ -289,9 +289,8 @@ impl HubState {
             } else {
                 RequestStatus::Withdrawn
             };
-            // If the hub repeats a request that has expired on this site, restart its lifetime. The
-            // expiry may be due to a wrong clock here. The request still ends eventually, because
-            // the hub expires it too.
+            // Renew an expired request that the hub repeats, because a wrong local clock may have
+            // caused the expiry. The request still ends eventually, because the hub expires it too.
             if is_requested && record.status_at(at_ms) != RequestStatus::Open {
                 record.received_ms = at_ms;
             }
@@ -348,9 +347,9 @@ impl HubState {
     }
 }
 
-/// Whether two times are less than 24 hours apart, in either direction. A wrong clock may have
-/// dated an entry far in the future. Such an entry must not count towards the daily limits for all
-/// the time until that date.
+/// Whether two times are less than 24 hours apart, in either direction. Without the limit on future
+/// times, an entry that a wrong clock dated far ahead would count towards the daily limits until
+/// that date.
 fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
     at_ms.abs_diff(now_ms) < DAY_MS
 }

@@ -20,9 +20,8 @@ const FIRST_RELEASES: [(FormatLevel, &str); 2] = [
 ];
 
 impl FormatLevel {
-    /// The lowest supported level. It is the highest level that the [oldest supported
-    /// release](OLDEST_PEER) reads. A cluster at a lower level [is migrated](crate::migrate) before
-    /// it serves requests.
+    /// The lowest supported level, which is the highest level that [`OLDEST_PEER`] reads. A cluster
+    /// at a lower level [is migrated](crate::migrate) before it serves requests.
     pub const OLDEST: Self = Self(3);
     /// The level that release 0.6.0 introduces.
     pub const FOUR: Self = Self(4);

@@ -2,8 +2,8 @@
 //! read no clock, generate no random numbers, take no lock, spawn nothing and are never async.
 //! Times, random values and messages are passed in as arguments.
 //!
-//! Each protocol's state machine has a *driver* in another crate, such as `kv`, `cluster` or
-//! `features`. The driver runs this loop, of which [`kv::forward`] is a short example:
+//! Each state machine has a *driver* in another crate, such as `kv`, `cluster` or `features`.
+//! [`kv::forward`] is a short example of a state machine. A driver runs this loop:
 //!
 //! 1. Pass in an input and the current time, `now_ms`. The method is `handle`, or is named after
 //!    the input.

@@ -1,15 +1,16 @@
 //! Defines the messages between nodes: requests, responses and one-way notices. The crate `net`
 //! transports them, and the crate `node` handles them. Every message is encoded with a version byte
-//! and a checksum. Enum variants are encoded by position.
+//! and a checksum. Enums are encoded by variant index, so add variants only at the end.
 //!
-//! A *frame* wraps a request or a response with metadata about its sender. These terms are used:
+//! These terms are used:
+//! - A *frame* wraps a request or a response with metadata about its sender.
 //! - An *owner* is a node that holds a replica of a partition.
 //! - A partition's *epoch* is the version of its list of owners.
 //! - A node's *view* is its copy of the cluster's configuration, which Raft replicates.
 //! - A node's *journals* are its write-ahead logs.
 //! - A partition's *purge floor* is the generation number of its latest tombstone purge. An owner
-//!   refuses an object that the sender read under a lower floor than the owner's. Such an object
-//!   could bring back deleted values whose tombstones are gone.
+//!   refuses an object that was read under a lower floor than its own, because the object could
+//!   bring back deleted values.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -49,8 +50,8 @@ const RESPONSE_TAG: &[u8] = b"answer";
 const NOTICE_TAG: &[u8] = b"word";
 const RAFT_RESPONSE_TAG: &[u8] = b"vouched";
 
-/// A write that is forwarded to an owner (a replica) of its key, because only an owner may create a
-/// new version of the key.
+/// A write that is forwarded to an owner of its key, because only an owner may create a new version
+/// of the key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardedWrite {
     /// The forwarding node's id for this write. [`Notice::WriteEnded`] repeats it.
@@ -116,9 +117,8 @@ pub enum Request {
     Merge {
         key: WireKey,
         object: EncodedObject,
-        /// The sender may send several versions of the object for one operation, and numbers them
-        /// with `round`. The response repeats the number, so that the sender can ignore responses
-        /// about an earlier version.
+        /// Numbers the versions of the object that one operation sends. The response repeats the
+        /// number, so that the sender can ignore responses about an earlier version.
         round: u32,
     },
     Retired1(Retired),
@@ -151,10 +151,11 @@ pub enum Request {
     ReplicaSummary {
         key: WireKey,
     },
-    /// Requests the rows (keys with their objects) of many partitions, in key order. Each partition
-    /// has its own epoch, so [`RequestFrame::epoch`] instead holds the version of the sender's
-    /// layout (the assignment of all partitions to owners). If a partition's epoch exceeds that
-    /// version, the sender has an outdated list of that partition's owners.
+    /// Requests the rows (keys with their objects) of many partitions, in key order.
+    ///
+    /// For this request, [`RequestFrame::epoch`] is the version of the sender's layout, which
+    /// assigns all partitions to owners. If a partition's epoch is higher, the sender's list of
+    /// that partition's owners is outdated.
     Rows(Box<rows::RowsRequest>),
     /// Requests the Merkle roots of these partitions. A root covers only the buckets that both
     /// nodes replicate. The number beside each partition is its epoch in the sender's view.
@@ -238,17 +239,16 @@ pub enum Request {
     MerkleTrees {
         partition: PartitionId,
     },
-    /// Compares the checksum of a key range with the receiver's. On a match, the response is
-    /// [`Response::Received`]. Otherwise it is a page of [`Response::Digests`]. If more pages
-    /// follow, the page's last key is the cursor for the next page. That key may lie outside the
-    /// range's `scope`.
+    /// Compares the checksum of a key range with the receiver's. The response is
+    /// [`Response::Received`] on a match, and otherwise a page of [`Response::Digests`]. If more
+    /// pages follow, the page's last key is the cursor, and may lie outside the range's `scope`.
     CompareRange {
         partition: PartitionId,
         range: Box<RangeChecksum>,
     },
-    /// Like [`Self::CallObject`], but binds the call's idempotency key to the caller and the
-    /// argument, whose hashes are in the [`OnceScope`]. The receiver must run release 0.6.0 or
-    /// later (data format level 4).
+    /// Like [`Self::CallObject`], but the call's idempotency key is valid only for one caller and
+    /// one argument. The [`OnceScope`] holds their hashes. Requires data format level 4 (release
+    /// 0.6.0).
     ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
@@ -264,7 +264,7 @@ pub struct RangeChecksum {
     pub sum: u64,
 }
 
-/// The steps of a snapshot, in their order. Only append new variants.
+/// The steps of taking and reading a snapshot. Only append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotRequest {
     /// Stop acknowledging writes, and retain the current data for the snapshot.
@@ -477,9 +477,9 @@ pub enum Notice {
     Exiting { reason: String },
     /// A status message about the replication to a second cluster (site).
     Site(Box<SiteBroadcast>),
-    /// Warns the receiver that its incarnation number is lower than in an earlier run, although it
-    /// must rise with each restart. The payload is the earlier, higher number. Releases before
-    /// 0.6.0 cannot decode this variant.
+    /// Warns the receiver that its incarnation number has gone down, although it must rise with
+    /// each restart. The payload is the earlier, higher number. Releases before 0.6.0 cannot decode
+    /// this variant.
     EarlierIncarnation(u64),
 }
 

@@ -119,8 +119,8 @@ pub enum Mutant {
     PromiseOutlivesItsEpoch,
     /// A node skips the prepare round with a promise from before a purge.
     PromiseOutlivesAPurge,
-    /// After a prepare round, a proposal uses its ballot as the version of the value that it
-    /// writes, even if the previous value has a higher version.
+    /// After a prepare round, a proposal uses its ballot as the new value's version, even if the
+    /// previous value has a higher version.
     VersionFromTheBallot,
     /// The merge of two map records (CRDTs) keeps an item that one of them has removed.
     MergeRevivesAnItem,
@@ -183,15 +183,15 @@ pub enum Mutant {
     SinkCopySkipsProposal,
     /// After a restart, a node assigns sequence numbers that a backup's cursor has already passed.
     ReuseSequenceNumbers,
-    /// A node accepts a cursor's position although its storage index has been replaced since.
+    /// A node resumes from a backup's cursor although its storage index has since been replaced.
     TrustAnyPosition,
-    /// A tombstone is purged before an increment of the backup has saved the deletion.
+    /// A tombstone is purged before an incremental backup has saved the deletion.
     PurgeAheadOfTheCursor,
-    /// An increment merges only the copies of a key that have changed.
+    /// An incremental backup merges only those copies of a key that have changed.
     MergeOnlyListedCopies,
-    /// An increment merges the copy of a node that does not count towards the read quorum.
+    /// An incremental backup merges the copy of a node that does not count towards the read quorum.
     MergeAnUnsyncedCopy,
-    /// An increment omits a key whenever some owner's copy is unchanged.
+    /// An incremental backup omits a key whenever some owner's copy is unchanged.
     SkipAnyUnlistedKey,
     /// A backup's cursor passes a copy that a later read quorum may miss.
     PassAnUnreplicatedCopy,

@@ -2,20 +2,25 @@
 //! 2018), so there is no leader and no log. `kv::strong` drives the state machines of these modules
 //! in the server, and `tests/sim/node/strong.rs` drives them in the simulator.
 //!
-//! 1. In the prepare round, a [`proposer`] asks the owners (the key's replicas) to promise a new
-//!    ballot. From their responses, it takes the state with the highest accepted ballot.
+//! 1. In the prepare round, a [`proposer`] asks the key's *owners*, the nodes that store it, to
+//!    promise a new ballot. From their responses, it takes the state with the highest accepted
+//!    ballot.
 //! 2. In the accept round, the proposer applies its [`operation`]s to that state. It asks the
 //!    owners to accept the result, even if nothing changed.
-//! 3. Both rounds need a majority of the owners. During rebalancing a key has several lists of
-//!    owners, and each list needs a majority. The prepare round must find the latest state, so it
-//!    also needs a quorum of the owners that have finished copying the data.
-//! 4. Every message carries two counters: the epoch, which rises when the owners change, and the
-//!    purge floor, which rises when tombstones are purged. An owner refuses a message if either
-//!    counter is outdated. An owner responds only with durable state.
-//! 5. A [`read`] needs only one round if a quorum of owners hold the same accepted ballot and have
-//!    promised nothing since. The quorum is the same as for a prepare round.
-//! 6. After a proposal is chosen, its node holds a [`promise`]. This lets the node's next proposal
-//!    skip the prepare round.
+//!
+//! Both rounds need a majority of the owners. During rebalancing, a key has several lists of
+//! owners, and needs a majority of each. To find the latest state, the prepare round also needs a
+//! quorum of the owners that have finished copying the data.
+//!
+//! An owner responds only with durable state. It refuses a request with an outdated *epoch*, which
+//! rises when the owners change, or an outdated *purge floor*, which rises when tombstones are
+//! purged.
+//!
+//! There are two fast paths:
+//! - A [`read`] needs only one round if a prepare quorum of owners hold the same accepted ballot
+//!   and have promised nothing since.
+//! - After a proposal is chosen, its node holds a [`promise`], which lets its next proposal skip
+//!   the prepare round.
 //!
 //! [`crate::kv::strong`] defines the acceptor state that each owner stores.
 

@@ -29,8 +29,8 @@ pub const TTL_MS_MAX: u64 = 24 * 3_600_000;
 pub const TTL_MS_DEFAULT: u64 = 90_000;
 /// The most ids in one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
-/// The most ids that one device may renew, per bucket and node. Devices with the same access token
-/// count as one device, but are limited only after the bucket reaches
+/// The most ids that one device may renew, per bucket and node. Devices that share an access token
+/// also share this limit, but it applies to them only once the bucket has
 /// [`SHARED_TOKEN_LIMIT_THRESHOLD`] ids.
 pub const IDS_PER_DEVICE_MAX: u32 = 1000;
 pub const SHARED_TOKEN_LIMIT_THRESHOLD: usize = IDS_MAX / 8 * 7;
@@ -109,8 +109,8 @@ pub fn online_since_and_value(rows: &[PresenceClaim]) -> Option<(u64, &Blob)> {
     ))
 }
 
-/// Whether a row has timed out. `unreachable_ms` is how long the row's node has been unreachable,
-/// or `None` while the node is up.
+/// Whether a row's node has been unreachable for so long that the row's TTL must have run out.
+/// `unreachable_ms` is `None` while the node is up.
 pub fn is_abandoned(ttl_ms: u64, unreachable_ms: Option<u64>) -> bool {
     unreachable_ms.is_some_and(|unreachable_ms| unreachable_ms >= ttl_ms + RESPONSE_INTERVAL_MS)
 }

@@ -30,13 +30,12 @@ use crate::kv::index::Definition;
 
 pub const JOB_BYTES_MAX: usize = 64 << 10;
 pub const GROUP_NAME_BYTES_MAX: usize = 256;
-/// The most live (not dead) jobs in one group. The limit is small because each step rewrites the
-/// whole group.
+/// The most live (not dead) jobs in one group, unless a put may use a `step::Reserve`. The limit is
+/// small because each step rewrites the whole group.
 pub const GROUP_JOBS_MAX: usize = 256;
 pub const GROUP_BYTES_MAX: usize = 256 << 10;
-/// The most dead jobs that stay in their group's row. They have their own size limit of
-/// [`GROUP_BYTES_MAX`], separate from that of the live jobs. Older dead jobs move to the
-/// [`archive`].
+/// The most dead jobs that stay in their group's row. They may take up [`GROUP_BYTES_MAX`] bytes in
+/// addition to the live jobs. Beyond either limit, the oldest move to the [`archive`].
 pub const GROUP_DEAD_JOBS_MAX: usize = 32;
 pub const ERROR_BYTES_MAX: usize = 1024;
 /// The key prefix of jobs that have no group.

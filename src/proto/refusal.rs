@@ -10,8 +10,8 @@ use crate::kv::bucket::OutOfRange;
 use crate::tasks::TaskError;
 use ringfort_base::id::NodeId;
 
-/// A refused command leaves the state unchanged. Sent between nodes: variants are appended, never
-/// reordered.
+/// A refused command leaves the state unchanged. This enum is sent between nodes by variant index,
+/// so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refused {
     #[error("there is no {what} `{name}`")]
@@ -102,8 +102,8 @@ pub enum Refused {
     UpgradeConflict(String),
     #[error(transparent)]
     Task(#[from] TaskError),
-    /// The command needs a newer version (level) of the cluster's data format, or it tries to raise
-    /// the level before that is possible.
+    /// The command needs a higher data format level than the cluster has, or tries to raise the
+    /// level before that is possible.
     #[error("{0}; nothing was changed")]
     FormatLevel(String),
     #[error("{text}; nothing was changed")]
@@ -117,8 +117,8 @@ pub enum Refused {
     },
 }
 
-/// The category of a refusal, from which the caller can decide what to do next. Sent between nodes:
-/// variants are appended, never reordered.
+/// The category of a refusal, from which the caller can decide what to do next. This enum is sent
+/// between nodes by variant index, so add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
     Invalid,

@@ -39,10 +39,9 @@ pub fn refused_states_bucket(register_id: BucketId) -> String {
 /// Returns a safe fencing token floor for a register or scheduled task that is restored from a
 /// backup.
 ///
-/// More tokens may have been issued after the backup, including by an earlier restore of the same
-/// backup. To exceed those tokens, the floor is at least the current Unix time in microseconds,
-/// which grows faster than tokens are issued. That time is still below 2^53, so JavaScript
-/// represents the tokens exactly.
+/// The floor must exceed the tokens that were issued after the backup, even after an earlier
+/// restore of it. So it is at least the current Unix time in microseconds, which grows faster than
+/// tokens are issued. That time is below 2^53, so JavaScript represents the tokens exactly.
 pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
     saved_floor.max(wall_ms.saturating_mul(1000))
 }

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::change_log::sink::SITE_SINK_NAME;
 
-/// The type of a resource. It is stored, so variants are appended, never reordered.
+/// The type of a resource. This enum is persisted by variant index, so add variants only at the
+/// end.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -41,8 +42,7 @@ pub enum ResourceKind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Resource {
     pub kind: ResourceKind,
-    /// The resource's name. Empty for the app and the second site, because a cluster has only one
-    /// of each.
+    /// The resource's name. Empty if it has none, such as the app or the second site.
     #[serde(rename = "object")]
     pub name: String,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The payload of an enum variant that is no longer sent. The variant must stay, because the wire
-/// format numbers variants by position. Decoding such a variant always fails.
+/// The payload of an enum variant that is no longer sent. The variant must stay, so that later
+/// variants keep their index in the wire format. Decoding such a variant always fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Retired {}

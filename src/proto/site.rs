@@ -164,8 +164,8 @@ pub struct Site {
     pub clock_offset_ms: i64,
 }
 
-/// A change of the link or the invite. Stored in the Raft log: variants are appended, never
-/// reordered.
+/// A change of the link or the invite. The Raft log stores this enum by variant index, so add
+/// variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteCommand {
     /// Stores an invite, replacing any unused invite.

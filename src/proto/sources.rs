@@ -2,8 +2,10 @@
 //!
 //! Each source runs as a [task](crate::tasks) of the same name, which provides scheduling, leases
 //! and failover. [`definition`] holds the user's settings, and [`state`] holds the replicated
-//! state. A source may *mirror* its file: it then stores the file's rows, and also removes the keys
-//! that the file lacks. [`guard`] decides whether a file is safe to mirror.
+//! state.
+//!
+//! In *mirror* mode, an import also removes the keys that the file lacks. [`guard`] decides whether
+//! a file is safe to mirror.
 
 pub mod definition;
 pub mod guard;

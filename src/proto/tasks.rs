@@ -23,8 +23,9 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a request about a task is refused. A refused request changes nothing. Sent between nodes:
-/// variants are appended, never reordered.
+/// Why a request about a task is refused. A refused request changes nothing.
+///
+/// This enum is sent between nodes by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TaskError {
     #[error("there is no task `{0}`")]
@@ -44,7 +45,7 @@ pub enum TaskError {
         "another process is the program `{0}` until it falls silent; give each process a name of its own"
     )]
     ProgramNameTaken(String),
-    /// The scheduler's decision is outdated, because the task or the Raft leader has changed since.
+    /// The task or the Raft leader changed after the scheduler made its decision.
     #[error("the task changed at the same moment")]
     StaleDecision,
     /// Occurs only while the Raft log of an old release is replayed.

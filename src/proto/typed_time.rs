@@ -79,8 +79,9 @@ impl Period {
     }
 }
 
-/// Removes the space that `date` and `git` print before a UTC offset, and replaces `UTC` or `GMT`
-/// with `Z`. Also restores an offset's `+` that URL decoding has turned into a space.
+/// Removes the space that the `date` and `git` commands print before a UTC offset, and replaces
+/// `UTC` or `GMT` with `Z`. Also restores an offset's `+` that URL decoding has turned into a
+/// space.
 fn normalize_offset(text: &str) -> String {
     match text
         .rsplit_once(' ')

@@ -69,7 +69,8 @@ impl Addresses {
         self.replace_wildcard_hosts(self.listener_urls())
     }
 
-    /// The URL of the app's pages on this node. `None` if no web listener is bound.
+    /// The URL of the app's pages: the configured URL, or else that of the first web listener.
+    /// `None` if no web listener is bound.
     pub fn web_url(&self) -> Option<String> {
         let first_listener_url = self
             .web_listeners

@@ -23,9 +23,8 @@ use ringfort_base::limits::{
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
 
-/// The limit on concurrent event streams, which operators' programs open to follow events. It
-/// allows a few per operator. Live streams, which update the console's pages, have a separate pool,
-/// so that neither kind of stream starves the other.
+/// The limit on concurrent event streams, which allows a few for each operator's programs. The
+/// console's live streams have a separate pool, so that neither kind starves the other.
 pub const EVENT_STREAMS_MAX: usize = 64;
 /// The limit on concurrent log searches. Each reads the disk and briefly uses a CPU core.
 const LOG_SEARCHES_MAX: usize = 4;
@@ -33,9 +32,9 @@ const LOG_SEARCHES_MAX: usize = 4;
 /// stream occupies a connection while it is open. The limit leaves half of the socket's connections
 /// for other requests, including long jobs.
 pub const CONTROL_SOCKET_STREAMS_MAX: usize = CONTROL_SOCKET_CONNECTIONS_MAX / 2;
-/// How long a request is queued before it gets a 503. A refusal costs about as much as a write, and
-/// many clients retry immediately. Without the queue, an overloaded node would spend most of its
-/// time on refusals.
+/// How long a request is queued before it gets a 503. Without the queue, an overloaded node would
+/// spend most of its time on refusals, because a refusal costs about as much as a write and many
+/// clients retry immediately.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long a request from a single client (a device, user or visitor) waits behind that client's
 /// earlier requests. The wait is long, because a device may send its whole backlog after an outage.
@@ -44,9 +43,9 @@ const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The limit on concurrent key listings. Each scans all partitions and occupies a thread. Further
 /// listings wait.
 const KEY_LISTINGS_MAX: usize = 32;
-/// The limit on concurrent row requests, with which other nodes fetch this node's keys for their
-/// key listings. If row requests shared the pool of key listings, two nodes with full pools would
-/// deadlock: the listings of each would wait for rows from the other.
+/// The limit on concurrent requests from other nodes for the rows of their key listings. If these
+/// shared the pool of key listings, two nodes with full pools would deadlock, each waiting for rows
+/// from the other.
 const PEER_ROW_REQUESTS_MAX: usize = 32;
 /// The limit on concurrent exports, imports and integrity checks. Long jobs must leave threads for
 /// short work.

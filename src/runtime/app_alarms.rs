@@ -11,8 +11,8 @@ use ringfort_observe::alarm::Subject;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarm {
     pub name: String,
-    /// The class of the app's stateful objects that have raised the alarm. `None` if the app has
-    /// raised the alarm for the whole cluster.
+    /// The class of the stateful app objects that have raised the alarm, or `None` for a
+    /// cluster-wide alarm.
     pub class: Option<String>,
     pub text: String,
     /// What an operator should do about the alarm.

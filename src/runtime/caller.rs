@@ -109,10 +109,9 @@ impl Caller {
         }
     }
 
-    /// Returns a copy of this caller that uses optimistic concurrency control. The copy's commands
-    /// may replace a definition (of a bucket, for example) only if that definition is unchanged
-    /// since the snapshot `state`. Take the snapshot before reading anything that the commands
-    /// depend on.
+    /// Returns a copy of this caller for optimistic concurrency control. Its commands may replace a
+    /// definition, such as a bucket's, only if the definition has not changed since the snapshot
+    /// `state`. Take the snapshot before reading anything that the commands depend on.
     #[must_use]
     pub fn based_on(&self, state: Arc<State>) -> Self {
         Self {
@@ -131,7 +130,8 @@ impl Caller {
             .is_some_and(|base_state| base_state.has_caller_made_changes.load(Ordering::Relaxed))
     }
 
-    /// The caller's token, device or session. `None` for the local owner and for anonymous callers.
+    /// The caller's token, device or session. `None` if it has none, like the local owner or an
+    /// anonymous caller.
     pub fn credential(&self) -> Option<Credential> {
         if let Some(token_id) = self.token_id {
             return Some(Credential::Token(token_id));
@@ -278,8 +278,8 @@ impl Caller {
                 .all(|area| matches!(area.resource(), AreaResource::Sink(_)))
     }
 
-    /// If a patch sets a bound on a counter (`least` or `most`), requires read access to the key.
-    /// The success or failure of such a patch reveals the counter's value.
+    /// Requires read access to the key if `action` is a patch that bounds a counter with `least` or
+    /// `most`. Whether such a patch succeeds reveals the counter's value.
     pub fn check_may_bound_counter(
         &self,
         action: &Action,

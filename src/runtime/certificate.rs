@@ -96,9 +96,8 @@ pub struct Authority {
     pub fingerprint: String,
     /// The same hash as bytes.
     pub sha256: [u8; 32],
-    /// A second trusted certificate, set only while the authority is being replaced. It is the new
-    /// authority's certificate until the cluster switches to that authority, and the old
-    /// authority's afterwards.
+    /// The certificate of the other trusted authority during a CA rotation: the new authority
+    /// before the switch, and the old one after it.
     pub secondary_pem: Option<String>,
 }
 

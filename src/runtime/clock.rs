@@ -39,8 +39,8 @@ pub struct WallClock {
 }
 
 impl WallClock {
-    /// Loads the clock history from `dir`. If none is saved, the clock is checked against
-    /// `last_start_ms`. That is the time of the node's last start, or `None` at the first start.
+    /// Loads the clock history from `dir`. If none is saved, starts one from `last_start_ms`, which
+    /// is the time of the node's previous start, or `None` for a new node.
     pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
         let boot_id = procfs::boot_id();
         let boot_id_hash = if boot_id.is_empty() {
@@ -121,8 +121,8 @@ fn read_clocks(boot_id: u64) -> ClockReading {
     }
 }
 
-/// The background task that reads the clocks and saves their history. The task's state is the time
-/// of the last save, and whether the node had a trusted time then.
+/// The background task that reads the clocks and saves their history. Its state is the time of the
+/// last attempt to save, and whether the node had a trusted time then.
 impl Worker<Option<(Instant, bool)>> for WallClock {
     const NAME: &str = "clock";
 

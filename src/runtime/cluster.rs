@@ -73,9 +73,8 @@ pub struct Cluster {
     stopping: ShutdownSignal,
     transport: OnceLock<Arc<dyn PeerTransport>>,
     log_clock: OnceLock<Arc<dyn LogClock>>,
-    /// This node's durable record of its progress in the ring (the assignment of partitions to
-    /// nodes). It holds the adopted layout version, the partitions copied from other owners, and
-    /// the progress of tombstone purging.
+    /// This node's persisted ring state: the layout version that it has adopted, the partitions
+    /// that it has copied from other owners, and its progress in purging tombstones.
     pub ring_state: MarksFile,
     /// Held while the ring state is written. Concurrent writers wait asynchronously on this lock,
     /// so that they do not each occupy a blocking thread.
@@ -163,8 +162,8 @@ impl Cluster {
     /// Whether this node may serve the partitions that it owns. All of these must hold:
     /// - The node has not left the cluster.
     /// - It still has all data that it has acknowledged.
-    /// - Its copy of the control state (the Raft-replicated metadata) has caught up with the
-    ///   partition layout that the node last adopted.
+    /// - Its copy of the control state has caught up with the partition layout that the node last
+    ///   adopted.
     /// - That copy needs no migration from an older format.
     #[must_use]
     pub fn is_serving(&self) -> bool {
@@ -227,9 +226,9 @@ impl Cluster {
     /// Encodes a request about a partition. `time_left_ms` is the time left until the request's
     /// deadline.
     ///
-    /// Each tombstone purge raises a partition's *purge floor*. Pass the floor that applied when
-    /// the request's objects were read. A receiver with a higher floor refuses the objects, because
-    /// they could resurrect a deleted value (see `proto::cluster::purge`).
+    /// `purge_floor` is the partition's tombstone purge watermark at the time when the request's
+    /// objects were read. A receiver with a higher floor refuses the objects, because they could
+    /// resurrect a deleted value (see `proto::cluster::purge`).
     pub fn encode_request(
         &self,
         view: &View,
@@ -264,9 +263,9 @@ impl Cluster {
             return Box::pin(std::future::ready(Err(NoResponse::NotSent)));
         };
 
-        // Prefix the request with the position of this node's Raft log, so that the receiver can
-        // detect a forked log. The position comes from the current view of the control state, which
-        // is at least as new as the view that the request was built from.
+        // Prefix the request with this node's Raft log position, so that the receiver can detect a
+        // forked log. The current view supplies the position, and is at least as new as the view
+        // that the request was built from.
         let view = self.control.view();
         let body_with_history = HistoryMark::of(&view.state.sections.history, view.required_index)
             .map(|mark| mark.prepend_to(body.as_ref()));
@@ -363,9 +362,9 @@ impl Cluster {
             .unwrap_or_default()
     }
 
-    /// Whether anything arrived from a node recently, on any connection. Traffic is a better sign
-    /// of life than gossip. For example, a node that can send but not receive answers no gossip,
-    /// but its pings still arrive.
+    /// Whether anything arrived from a node recently, on any connection. This detects a live node
+    /// that gossip misses: a node that can send but not receive answers no gossip, but its pings
+    /// still arrive.
     pub fn has_recent_traffic(&self, from: NodeId) -> bool {
         let idle_time = self
             .transport

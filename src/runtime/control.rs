@@ -46,8 +46,8 @@ pub struct Control {
     /// Publishes the log index of `view` whenever it changes.
     index_changes: watch::Sender<u64>,
     catch_up_coalescer: CatchUpCoalescer,
-    /// Held during [`Self::edit`]. Concurrent edits would conflict, and each conflict would be
-    /// logged and retried.
+    /// Serializes the calls of [`Self::edit`]. Without this lock, concurrent edits would conflict,
+    /// and each conflict would be logged and retried.
     edit_lock: tokio::sync::Mutex<()>,
     peer_status: watch::Receiver<Arc<PeerStatuses>>,
     started_at: Instant,
@@ -161,21 +161,20 @@ impl Control {
         }
     }
 
-    /// Changes the control state with optimistic concurrency control. First runs `check` on the
-    /// latest state. Then runs `change` with a copy of `caller`, whose commands are conditional on
-    /// the checked state (see `Caller::based_on`).
+    /// Changes the control state with optimistic concurrency control. Runs `check` on the latest
+    /// state, and then `change` with a caller whose commands are conditional on that state (see
+    /// `Caller::based_on`).
     ///
-    /// If such a command conflicts with a concurrent change, both closures run again. But if an
-    /// earlier command of `change` has already taken effect, the conflict is returned as an error.
+    /// On a conflict, both closures run again, unless one of the commands has already taken effect.
+    /// In that case the conflict is returned as an error.
     pub async fn edit<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,
         check: impl Fn(&State) -> Result<(), NodeError>,
         change: impl Fn(Caller) -> F,
     ) -> Result<T, NodeError> {
-        // While an edit waits for the lock, it keeps checking that there is a leader. Without a
-        // leader, the queued edits then fail together. Otherwise each would get the lock in turn,
-        // and wait for its own timeout.
+        // Keep checking for a leader while waiting for the lock, so that all queued edits fail
+        // together if there is none. Without this check, they would time out one after another.
         let mut lock_future = pin!(self.edit_lock.lock());
         let _guard = loop {
             self.catch_up_after_election().await?;
@@ -258,9 +257,9 @@ impl Control {
             .map(drop)
     }
 
-    /// Raises the cluster's format level to `level`, if it is lower. The format level is the
-    /// version of the cluster's stored and transmitted formats. Raising fails with HTTP 409 if a
-    /// machine is down or runs an older release, or if an upgrade can still be rolled back.
+    /// Raises the cluster's format level, the version of its storage and wire formats, to at least
+    /// `level`. Raising fails with HTTP 409 if a machine is down or runs an older release, or if an
+    /// upgrade can still be rolled back.
     ///
     /// Call this before a feature stores or sends anything that the previous release cannot read.
     /// [`Self::submit`] already calls it for commands.

@@ -23,8 +23,7 @@ const CHUNKS_PER_WRITE: usize = 16;
 #[derive(Debug, Clone, Default)]
 pub struct DiskHealth {
     pub space: Option<Space>,
-    /// Set if one of this node's directories has disappeared. The text describes the directory, and
-    /// is used as the start of a sentence.
+    /// Describes a directory of this node that has disappeared, in words that can start a sentence.
     pub missing_directory: Option<String>,
     /// A file that has disappeared although the next start needs it.
     pub missing_file: Option<LostFile>,
@@ -68,8 +67,8 @@ impl DataDisk {
         }
     }
 
-    /// Fails if new data must be refused: free bytes or inodes are below the reserve, or files of
-    /// this node have disappeared.
+    /// Fails if new data must be refused: free bytes or inodes are below the reserve, or a
+    /// directory or journal file of this node has disappeared.
     pub fn check_space(&self) -> Result<(), NodeError> {
         let health = self.health();
         if health.would_lose_writes() {
@@ -112,7 +111,7 @@ impl DataDisk {
         self.reclaimable_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Creates a temporary file, which disappears when it is closed. Blocks.
+    /// Creates a temporary file, which disappears when it is closed. Does blocking I/O.
     pub fn create_temp_file(&self) -> std::io::Result<File> {
         data_dir::anonymous_file(&self.dir)
     }

@@ -1,7 +1,9 @@
-//! Injects faults into a running node, for tests and for operators. Such an injection is called a
-//! *drill*. Drills are active only if an environment variable names a *drill file*, whose keywords
-//! select the faults. A network fault lasts while its keyword is in the file. A failure such as
-//! `abort` happens once each time its keyword is added.
+//! Injects faults into a running node, for tests and for operators. The code calls fault injection
+//! a *drill*.
+//!
+//! If the environment variable `RINGFORT_TEST_CUT_FILE` names a file, the node polls that file for
+//! keywords that select the faults. A network fault lasts while its keyword is in the file. A
+//! failure such as `abort` happens once each time its keyword is added.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -35,14 +37,13 @@ const STORM_BATCH_LINES: u32 = 1000;
 /// Starts to poll the drill file, if the environment names one. A missing file injects nothing. The
 /// file's keywords are separated by whitespace:
 ///
-/// - `control`, `gossip`, `requests` and `bulk` each name a lane (a multiplexed channel to a peer),
-///   and disconnect that lane from all other nodes.
+/// - `control`, `gossip`, `requests` and `bulk` disconnect the lane (multiplexed channel) of that
+///   name from all other nodes.
 /// - `loss=50` drops half of the incoming messages.
 /// - `storm=1000` logs that many lines a second.
 /// - `clock=32400` moves the wall clock ahead by that many seconds.
 /// - `age=86400` moves the clock as if that many seconds had passed, without a jump (see `age`).
-/// - `no-box` turns off the black box, which copies logs to peers and samples metrics (see
-///   `spare`).
+/// - `no-box` stops sending logs to peers and sampling metrics (see `spare`).
 /// - `no-seats` stops changes to the set of Raft voters (see `spare`).
 /// - `abort` and similar words make the node fail (see `fail`).
 ///

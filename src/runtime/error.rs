@@ -1,5 +1,5 @@
 //! [`NodeError`] explains why a node refuses a request. Two errors get separate variants if callers
-//! must react to them differently. Each message states whether anything was changed.
+//! must react to them differently. Most messages state whether anything was changed.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -177,8 +177,9 @@ pub enum NodeError {
         "machine `{0}` is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
     )]
     StillUp(String),
-    /// The node may come back soon, so it is not removed or replaced. Neither can be undone: a
-    /// removed node can never rejoin, and a replaced node loses its data when it comes back.
+    /// The node may come back soon, so its removal or replacement is refused. Both are
+    /// irreversible: a removed node can never rejoin, and a replaced node loses its data when it
+    /// comes back.
     #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why, *attempt))]
     MayReturn {
         name: String,
@@ -366,8 +367,7 @@ fn describe_interrupted_import(line: u64, cause: &NodeError) -> String {
     )
 }
 
-/// Appends "nothing was changed" to a refusal's message, unless the message already states the
-/// outcome.
+/// Returns a refusal's message. For some kinds of refusal, appends "nothing was changed".
 fn describe_refusal(refusal: &Refused) -> String {
     match refusal {
         Refused::NotFound { .. }

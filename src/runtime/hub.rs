@@ -49,8 +49,8 @@ pub struct HubClient {
 
 /// Why a request to the hub has failed.
 ///
-/// In several variants, `ignored` names a cluster-wide proxy or CA setting that the request did not
-/// use. A machine ignores such a setting if it could expose the token in `hub_url`.
+/// The `ignored` fields name a cluster-wide proxy or CA setting that the request did not use,
+/// because it could have exposed the token in `hub_url`.
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
     #[error("{}", describe_failure(&format!("{address}: {cause}"), *ignored))]

@@ -1,6 +1,7 @@
-//! A scheduled task runs on one node at a time, under a lease. The store checks no fencing tokens,
-//! so it would accept a write even after the lease has expired. The thread that writes the task's
-//! data must therefore check the lease before each write. This module provides that check.
+//! Lets the thread that writes a scheduled task's data check the task's lease before each write.
+//!
+//! The lease ensures that the task runs on one node at a time. The store checks no fencing tokens,
+//! so without this check it would accept writes after the lease has expired.
 
 use std::time::Duration;
 

@@ -22,8 +22,8 @@ pub(crate) fn long_poll_limit(connections_max: usize) -> usize {
 }
 
 /// The maximum number of concurrent file downloads. A download takes about as much memory as eight
-/// idle connections, so the limit is an eighth of `connections_max`. A small connection limit gets
-/// a larger fraction.
+/// idle connections, so the limit is an eighth of `connections_max`. The limit never falls below
+/// the lesser of 1024 and half of `connections_max`.
 pub(crate) fn downloads_max(connections_max: usize) -> usize {
     (connections_max / 8).max((connections_max / 2).clamp(1, 1024))
 }

@@ -115,16 +115,16 @@ pub struct Settings {
     pub certificate: Option<CertificateView>,
     /// Why the last configuration was rejected.
     pub rejection_reason: Option<String>,
-    /// Set only on a *restored copy*: a cluster that was restored from another cluster's backup. A
-    /// copy must not contact the original cluster's external servers until an admin promotes it to
-    /// normal operation. This field holds the settings that will apply then.
+    /// The settings that will apply once an admin promotes this cluster to normal operation. Set
+    /// only on a *restored copy*, which was restored from another cluster's backup and must not
+    /// contact that cluster's external servers before its promotion.
     pub after_promotion: Option<Arc<Settings>>,
 }
 
 impl Settings {
     /// The settings as configured, including the server addresses that are disabled on a restored
-    /// copy. Use the result only for display, or for the two things that must work even on a copy:
-    /// signing in, and reading backups.
+    /// copy. Use the result only for display, for signing in and for reading backups, all of which
+    /// must work on a copy.
     pub fn configured(&self) -> &Self {
         self.after_promotion.as_deref().unwrap_or(self)
     }
@@ -353,9 +353,8 @@ fn compute_settings(
 ) -> Settings {
     let config = machine.effective.with_cluster_settings(cluster_settings);
     let vendor_server = |key, url: String| {
-        // A URL from the machine's own file may contain a secret. An admin could intercept that
-        // secret by setting a cluster-wide proxy or certificate authority, so such a setting is
-        // ignored for this URL.
+        // For a URL from the machine's own file, ignore a cluster-wide proxy or CA setting with
+        // which an admin could intercept a secret in that URL.
         let is_from_machine_file = !config.is_set_by_cluster(key);
         let is_ignored = |proxy_or_ca_key: &&str| {
             is_from_machine_file
@@ -392,9 +391,8 @@ fn compute_settings(
             help: row.help.to_owned(),
         });
 
-    // The base of a relative `backup_dir` depends on where the value is set. For the cluster's
-    // settings it is the data directory. For the machine's file it is the working directory, for
-    // backward compatibility.
+    // A relative `backup_dir` in the cluster's settings starts at the data directory. In the
+    // machine's file it starts at the working directory, for backward compatibility.
     let base_dir = if config.is_set_by_cluster("backup_dir") {
         data_dir
     } else {

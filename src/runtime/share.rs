@@ -40,9 +40,8 @@ use ringfort_proto::access::fleet::{RateLimiter, WriteQuotaLimiter};
 const MIB: usize = 1024 * 1024;
 /// Bytes that a write takes on disk in addition to its key and value.
 pub const WRITE_OVERHEAD_BYTES: usize = 256;
-/// The maximum number of idle shares that are kept. A share is normally dropped once it is idle,
-/// which resets its write quota. Only the shares of heavy writers (see `HEAVY_WRITER_DIVISOR`) are
-/// kept.
+/// The maximum number of heavy writers whose shares are kept while idle. Other shares are dropped
+/// once they are idle, which resets their write quota.
 const HEAVY_WRITERS_MAX: usize = 16_384;
 /// A caller is a heavy writer once it has used 1/N of its write quota, where N is this divisor.
 const HEAVY_WRITER_DIVISOR: u64 = 64;
@@ -137,8 +136,8 @@ impl ShareLimits {
         }
     }
 
-    /// A user gets more downloads and app calls than a device. The reason is that an HTTP/2 browser
-    /// requests all images of a page at once, and does not retry a refused request.
+    /// A user gets more downloads and app calls than a device, because an HTTP/2 browser requests
+    /// all images of a page at once, and does not retry a refused request.
     fn of_user(node_waits_max: usize) -> Self {
         let device = Self::of_device(node_waits_max);
         Self {
@@ -161,8 +160,8 @@ impl ShareLimits {
     fn of_all_visitors(connections_max: usize, node_waits_max: usize) -> Self {
         Self {
             requests: REQUESTS_MAX.min(connections_max.div_ceil(4)),
-            // This value is unused. Visitors need no combined limit on running requests, because a
-            // visitor's request counts as running only until its app call is queued.
+            // Unused. A visitor's request counts as running only until its app call is queued, so
+            // no combined limit is needed.
             running_requests: 0,
             waits: node_waits_max.div_ceil(4),
             watches: 16,
@@ -302,8 +301,8 @@ impl ShareTable {
     }
 }
 
-/// The resources that one owner uses at this node. The share exists as long as a caller or a
-/// [`SharePermit`] refers to it.
+/// The resources that one owner uses at this node. The share exists as long as a caller, a
+/// [`SharePermit`] or the cache of heavy writers refers to it.
 pub struct Share {
     owner: ShareOwner,
     /// For a visitor, the combined share of all visitors. Every charge to this share is also
@@ -477,9 +476,10 @@ impl Share {
         self.charge_quota(0)
     }
 
-    /// Fails if a file of `bytes` bytes exceeds the remaining write quota. If the file will fit
-    /// later, the error holds the time to wait. The check charges nothing. Without it, an oversized
-    /// upload would use up the quota and then fail anyway.
+    /// Checks that a file of `bytes` bytes fits the remaining write quota, but charges nothing.
+    /// Without this check, an oversized upload would use up the quota and then fail anyway.
+    ///
+    /// If the file will fit later, the error holds the time to wait.
     pub fn check_fits_quota(&self, bytes: u64) -> Result<(), NodeError> {
         let bytes_per_hour = self.limiters.lock().bytes_per_hour;
         let quota_limiter = self.limiters.lock().write_quota;
@@ -531,8 +531,8 @@ impl Share {
         }
     }
 
-    /// Charges bytes that are already written, even if they exceed the write quota. Later writes
-    /// are refused until the quota has refilled by the excess. Returns that wait in seconds.
+    /// Charges bytes that are already written, even if they exceed the write quota. Returns the
+    /// seconds until the quota admits writes again.
     pub fn overdraw_quota(self: &Arc<Self>, bytes: u64) -> u64 {
         let mut limiters = self.limiters.lock();
         let bytes_per_hour = limiters.bytes_per_hour;

@@ -68,16 +68,16 @@ pub struct VendorServer {
     /// The CA certificates that verify the server, as PEM text or a file path. `None` uses the
     /// system's trust store.
     pub ca_certificates: Option<String>,
-    /// The name of a cluster-wide proxy or CA setting that is ignored for this server, if any. Such
-    /// a setting is ignored if `url` comes from the machine's local configuration and holds a
-    /// secret, because an admin could use the setting to intercept that secret.
+    /// The name of a cluster-wide proxy or CA setting that is ignored for this server, because an
+    /// admin could use it to intercept the secret in `url`. Only set for a `url` from the machine's
+    /// local configuration.
     pub ignored_setting: Option<&'static str>,
 }
 
 impl VendorServer {
     /// Downloads the newest release, or returns `None` if no release is newer than
     /// `current_version`. With a `data_dir`, a failed download leaves a partial file there, which
-    /// the next call resumes. Blocks.
+    /// the next call resumes. Does blocking I/O.
     pub fn fetch_newest_release(
         &self,
         current_version: &str,
@@ -136,13 +136,14 @@ impl VendorServer {
         Ok(Some(file))
     }
 
-    /// Whether the vendor's list has this release. Blocks.
+    /// Whether the vendor's list has this release. Does blocking I/O.
     pub fn is_listed(&self, version: &str) -> Result<bool, VendorError> {
         let releases = self.releases().map_err(|cause| self.list_error(cause))?;
         Ok(releases.iter().any(|entry| entry.version() == version))
     }
 
-    /// The version of the newest stable release that is newer than `current_version`. Blocks.
+    /// The version of the newest stable release that is newer than `current_version`. Does blocking
+    /// I/O.
     pub fn newest_version(&self, current_version: &str) -> Result<Option<String>, VendorError> {
         let newest = self.find_newest(current_version, ReleaseChannel::Stable);
         let newest = newest.map_err(|cause| self.list_error(cause))?;
@@ -157,7 +158,7 @@ impl VendorServer {
     }
 
     /// Sends one request without following redirects. Writes the body of a successful response to
-    /// `writer`. Fails after `timeout`, or if no data arrives for a minute. Blocks.
+    /// `writer`. Fails after `timeout`, or if no data arrives for a minute. Does blocking I/O.
     pub(crate) fn request_once(
         &self,
         method: Method,
@@ -179,7 +180,7 @@ impl VendorServer {
     }
 
     /// Tests the connection by reading the release list. Returns a message that describes the
-    /// result. Blocks.
+    /// result. Does blocking I/O.
     pub fn probe_release_list(&self) -> Result<String, VendorError> {
         let releases = self.releases().map_err(|cause| VendorError::ListProbe {
             cause: Box::new(cause),
@@ -200,7 +201,7 @@ impl VendorServer {
     }
 
     /// Tests the connection with a `HEAD` request. Nothing is uploaded, because a presigned URL may
-    /// accept only one file. Any response counts as success. Blocks.
+    /// accept only one file. Any response counts as success. Does blocking I/O.
     pub fn probe_upload_url(&self) -> Result<String, VendorError> {
         let url = redact::without_credentials(&self.url);
         self.request(Method::HEAD, &self.url, Bytes::new())
@@ -258,11 +259,10 @@ impl VendorServer {
     }
 
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
-    /// appended. Blocks.
+    /// appended to its path. Does blocking I/O.
     pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), VendorError> {
-        // A URL with a query counts as presigned. It must stay unchanged, because S3 and Azure
-        // include the path in the signature. The exception is a path that ends with a slash: such a
-        // URL is for a whole directory, so the name is appended.
+        // A URL is presigned for one file if it has a query and its path does not end with a slash.
+        // Such a URL must stay unchanged, because S3 and Azure include the path in the signature.
         let (path, query) = self
             .url
             .split_at(self.url.find('?').unwrap_or(self.url.len()));

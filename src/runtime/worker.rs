@@ -60,9 +60,8 @@ pub fn spawn<T: Send + 'static>(
     spawn_metered(name, tasks::track_short_lived(name, task))
 }
 
-/// Spawns a task and waits for its result. The task completes even if the returned future is
-/// dropped. That happens when the requesting client disconnects, for example because its proxy
-/// times out while the task downloads a large file.
+/// Spawns a task and waits for its result. The task keeps running if the returned future is
+/// dropped, as happens when the requesting client disconnects.
 pub async fn run_to_completion<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = Result<T, NodeError>> + Send + 'static,

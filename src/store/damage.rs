@@ -43,7 +43,7 @@ impl DamageTracker {
     }
 
     /// The number of repairs. A caller that has skipped damaged keys must scan again when this
-    /// count rises. A repair makes those keys readable, and this count is the only sign of that.
+    /// count rises, because nothing else signals that those keys may be readable again.
     pub fn repair_count(&self) -> u64 {
         self.repair_count.load(Ordering::Acquire)
     }
@@ -53,7 +53,7 @@ impl DamageTracker {
         self.is_damaged.store(true, Ordering::Relaxed);
     }
 
-    /// Whether any damage has been recorded, even if no read has encountered it.
+    /// Whether `record` has received a `Corrupt` error, or `mark_damaged` was called.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }

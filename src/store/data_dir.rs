@@ -59,11 +59,9 @@ const SUBDIRS: [&str; 8] = [
 impl DataDir {
     /// Creates missing directories, restricts their permissions and takes the lock.
     ///
-    /// The directory must belong to this process's user or to root. Any other user who owned the
-    /// directory could replace the node's files, even without permission to read them. Root is
-    /// allowed because it can replace any file anyway, and because Kubernetes mounts volumes as
-    /// root-owned and group-writable. The node cannot change the mode of a root-owned directory, so
-    /// it restricts the subdirectories instead.
+    /// The directory must belong to this process's user or to root, because its owner can replace
+    /// the node's files. Root is allowed because it can do that anyway, and because Kubernetes
+    /// mounts volumes as root-owned and group-writable.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io_error = |path: &Path| {
             let path = path.to_owned();
@@ -80,6 +78,8 @@ impl DataDir {
         for name in SUBDIRS {
             let subdir = path.join(name);
             create_private_dir(&subdir).map_err(io_error(&subdir))?;
+            // This process cannot change the mode of a root-owned volume, so it restricts each
+            // subdirectory instead.
             if is_root_owned_volume {
                 restrict_to_owner(&subdir, process_uid)?;
             }

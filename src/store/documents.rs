@@ -1,7 +1,7 @@
-//! A *document* is a piece of versioned configuration. Each version takes effect at a scheduled
-//! time. The file `documents` in the data directory stores that time for the newest version that
-//! this node has served. Without the file, an isolated node could go back to an older version after
-//! its clock is set back.
+//! A *document* is a piece of configuration whose versions take effect at scheduled times. The file
+//! `documents` in the data directory stores the effective time of the newest version that this node
+//! has served. Without the file, an isolated node could serve an older version again after its
+//! clock is set back.
 
 use std::path::Path;
 use std::{fs, io};
@@ -17,9 +17,9 @@ const CHECKSUM_TAG: &[u8] = b"served documents";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct ServedWatermark {
-    /// How often an admin had reset the cluster's *seal* when this watermark was written. The seal
-    /// is the time up to which the history of documents is final. A later reset invalidates the
-    /// watermark.
+    /// The cluster's count of seal resets when this watermark was written. The *seal* is the time
+    /// up to which the history of documents is final. If an admin resets it again, this watermark
+    /// becomes invalid.
     pub seal_reset_count: u64,
     /// The effective time of the newest version that this node has served.
     pub effective_from_ms: u64,

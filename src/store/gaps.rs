@@ -78,7 +78,7 @@ impl Gap {
         *self.key_range.start <= *key && *key < *self.key_range.end && self.leaves.contains_key(key)
     }
 
-    /// Whether `other` is this gap, or a part of it.
+    /// Whether `other` has the same leaves as this gap, and lies within this gap's key range.
     pub fn includes(&self, other: &Self) -> bool {
         self.key_range.start <= other.key_range.start
             && other.key_range.end <= self.key_range.end
@@ -98,10 +98,10 @@ impl Gap {
         })
     }
 
-    /// Converts the gap's key range to the bounds `[after, until]` of a key listing. `after` is
-    /// exclusive and `until` is inclusive. The conversion is not always exact: if the range starts
-    /// at a valid key, that key becomes `after`, and the listing omits it. A bound is `None` if it
-    /// cannot be expressed as a valid key.
+    /// Approximates the gap's key range by the bounds `[after, until]` of a key listing. `after` is
+    /// exclusive and `until` is inclusive. A bound is `None` if no valid key expresses it.
+    ///
+    /// If the range starts at a valid key, that key becomes `after`, so the listing omits it.
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
         let Range { start, end } = &self.key_range;
@@ -336,8 +336,8 @@ impl Gaps {
         self.update(Vec::clear)
     }
 
-    /// Applies a change to the list of gaps, and blocks until the change is durable. After an error
-    /// nothing has changed.
+    /// Applies a change to the list of gaps, and blocks until the change is durable. After an
+    /// error, the list in memory is unchanged.
     fn update(&self, change: impl FnOnce(&mut Vec<Gap>)) -> Result<(), IndexError> {
         let _guard = self.write_lock.lock();
         let mut new_gaps = self.all();

@@ -12,9 +12,9 @@
 //! The module `replacement` adds files while the authority is being replaced. The module `removed`
 //! adds a file when the node is removed from the cluster.
 //!
-//! `node.json` also records whether the first start has finished (`Identity::is_initialized`,
-//! stored as `born`). Until then, startup creates any missing journal (write-ahead log). Afterwards
-//! a missing journal means data loss, and the node refuses to start.
+//! The field `born` in `node.json` records that the first start has finished. Until then, startup
+//! creates any missing journal (write-ahead log). Afterwards a missing journal means data loss, and
+//! the node refuses to start.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -369,13 +369,11 @@ fn create_certificates(identity: &Identity) -> Result<[(&'static str, String); 4
     ])
 }
 
-/// Returns the parameters of the authority's certificate. They keep rcgen's fixed default validity
-/// period, so the certificate does not depend on the local clock and in practice never expires. A
-/// client trusts the certificate until it is deleted from that client.
+/// Returns the parameters of the authority's certificate. It has rcgen's fixed default validity
+/// period, so it does not depend on the local clock and in practice never expires.
 ///
-/// The parameters for a given `name` must never change. `parse_issuer` calls this function to
-/// rebuild an existing authority, so after a change, new certificates would not match that
-/// authority.
+/// The parameters for a given `name` must never change, because `parse_issuer` rebuilds an existing
+/// authority from them.
 fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.distinguished_name.push(DnType::CommonName, name);

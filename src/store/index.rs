@@ -124,8 +124,7 @@ pub trait Index: Send + Sync + 'static {
     /// written like any other change. The caller must call [`Self::seal`] next.
     fn record_position(&self, position: IndexPosition);
     /// Returns the recorded journal position. Returns `None` if there is none, or if the index has
-    /// changed since it was recorded. Releases before 0.6.0 change the index without recording a
-    /// position.
+    /// changed since, for example under a release before 0.6.0, which records no positions.
     fn position(&self) -> Result<Option<IndexPosition>, IndexError>;
     /// Seals all changes so far: closes the memtable, and starts to flush it.
     fn seal(&self);
@@ -145,17 +144,15 @@ pub trait Index: Send + Sync + 'static {
     fn add_garbage(&self, bytes: u64);
     /// The garbage that was added since the index last reclaimed space.
     fn garbage_bytes(&self) -> u64;
-    /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, the amount
-    /// is unknown at startup. If any table contains a tombstone, the index then scans all tables to
-    /// measure their garbage.
+    /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, an index
+    /// that contains any tombstone would scan all its tables after startup to measure the garbage.
     fn restore_garbage(&self, bytes: u64);
     /// Tells the index whether disk space is short. If it is, the index reclaims even small amounts
     /// of garbage.
     fn set_short_of_space(&self, is_short: bool);
     /// Bytes on disk.
     fn disk_bytes(&self) -> u64;
-    /// The files that are needed to open the index again. The index may delete a listed file at any
-    /// time, but then stops listing it. So if a file is missing and a later call still lists it,
-    /// something other than the index has removed it.
+    /// The files that are needed to open the index again. The index may delete one of them at any
+    /// time, so a missing file is lost only if a later call still lists it.
     fn files(&self) -> Vec<PathBuf>;
 }

@@ -1,7 +1,9 @@
-//! The small file `journal/marks` stores this node's replication progress (`Marks`). It records
-//! which layout (assignment of partitions to owners) the node has adopted. It also records which
-//! partitions the node has merged from their other owners, and how far tombstones have been purged.
-//! The file is replaced atomically and durably.
+//! The small file `journal/marks` is replaced atomically and durably. It stores this node's
+//! replication progress:
+//!
+//! - The layout (assignment of partitions to owners) that the node has adopted.
+//! - The partitions that it has merged from their other owners.
+//! - How far tombstones have been purged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -28,9 +30,8 @@ const CHECKSUM_TAG: &[u8] = b"marks";
 pub struct Marks {
     /// The version of the adopted layout. This node refuses requests that carry an older version.
     pub adopted_layout_version: u64,
-    /// The partitions whose data this node has merged from other owners. The value identifies the
-    /// partition's set of owners at the time of the merge: it is the layout version that introduced
-    /// that set.
+    /// The partitions whose data this node has merged from other owners. Each maps to the version
+    /// of the layout that introduced the set of owners for which the merge was done.
     pub merged_partitions: BTreeMap<PartitionId, u64>,
     /// Identifies the node's latest run, and rises with every start. It is the wall-clock time in
     /// milliseconds, or the previous value plus one if that is higher.
@@ -38,10 +39,9 @@ pub struct Marks {
     /// For each other node, the partitions in which it missed writes. Only releases before 0.5.0
     /// recorded these hints here. Anti-entropy repairs those partitions.
     pub legacy_hints: BTreeMap<NodeId, BTreeSet<PartitionId>>,
-    /// The purge floor of each partition: a number that rises with each purge of tombstones. A node
-    /// sends data together with the floor that it had when it read the data. A receiver with a
-    /// higher floor refuses the data. The values may have been deleted since, and with their
-    /// tombstones purged, a merge would resurrect them. See `proto::cluster::purge`.
+    /// The purge floor of each partition: a number that rises with each purge of tombstones. This
+    /// node refuses data that a peer read under a lower floor, because merging it could resurrect
+    /// deleted values. See `proto::cluster::purge`.
     pub purge_floors: BTreeMap<PartitionId, u64>,
     /// The highest timestamp among the purged tombstones of each partition.
     pub highest_purged_timestamps: BTreeMap<PartitionId, Stamp>,
@@ -128,8 +128,8 @@ impl MarksFile {
         inspect(&self.marks.lock())
     }
 
-    /// Applies a change durably. Blocks on disk I/O if the marks changed. After an error the marks
-    /// are unchanged.
+    /// Applies a change durably. Blocks on disk I/O if the marks changed. After an error, the marks
+    /// in memory are unchanged.
     pub fn update(&self, change: impl FnOnce(&mut Marks)) -> Result<(), MarksError> {
         let _guard = self.write_lock.lock();
         let old_marks = self.marks.lock().clone();

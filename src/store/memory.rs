@@ -3,10 +3,12 @@
 //! each other how far their journals are durable, and a starting node compares its journals with
 //! what its peers recorded.
 //!
-//! The file holds each local journal's id. Until the check has passed, it also holds each journal's
-//! position at startup. It records any loss that still needs a resync from peers (`refill` in the
-//! code). Finally, it holds the positions that peers reported for their own journals. Those change
-//! with every write, so they are saved lazily. The file is replaced atomically and durably.
+//! The file is replaced atomically and durably. It holds:
+//!
+//! - Each local journal's id and, until the check has passed, its position at startup.
+//! - Any loss that still needs a resync (*refill*) from peers.
+//! - The positions that peers reported for their own journals. These change with every write, so
+//!   they are saved lazily.
 //!
 //! If the file is missing or damaged, the journals get new ids. Peers still have the old ids, so
 //! the next check detects the mismatch.
@@ -38,8 +40,9 @@ pub struct JournalState {
     /// A random id. It is replaced once lost data has been resynced from peers.
     pub journal_id: u64,
     /// The number of the last durable commit group (batch of records) at startup. The durability
-    /// check compares it with the number that the peers recorded. It is kept across restarts until
-    /// the check passes. If each start used the current number, writes made after a loss could
+    /// check compares it with the number that the peers recorded.
+    ///
+    /// Until the check passes, restarts do not update it. Otherwise writes made after a loss could
     /// raise it past the peers' number, and hide the loss.
     pub unconfirmed_group: Option<u64>,
 }
@@ -49,9 +52,8 @@ pub struct JournalState {
 pub struct Loss {
     /// A description for operators.
     pub description: String,
-    /// Whether the resync from peers has begun. The node keeps a list of the partitions whose data
-    /// it has merged from other replicas (see [`crate::marks`]). A resync starts by clearing that
-    /// list, so any partition that is listed afterwards has been resynced.
+    /// Whether the resync from peers has begun. It begins by clearing the list of merged partitions
+    /// in [`crate::marks`], so from then on that list shows which partitions have been resynced.
     pub has_refill_begun: bool,
 }
 

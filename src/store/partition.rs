@@ -8,14 +8,13 @@
 //! is based on. [`Store::update`] holds the partition's lock while it reads the old value, computes
 //! the new one and queues it.
 //!
-//! Each write has a unique id, its *dot*. A dot consists of a counter and an *actor*, which is this
-//! node's writer id. The actor is the node id plus a random number, the *incarnation*. The node
-//! switches to a new actor by choosing a new incarnation.
+//! Each write has a unique id, its *dot*, which consists of a counter and an *actor*. The actor
+//! identifies the writer by its node id and a random *incarnation*. The node switches to a new
+//! actor by choosing a new incarnation.
 //!
 //! A *purge* permanently removes tombstones, and raises a per-partition counter, the *purge floor*.
-//! A peer attaches its floor to the data that it sends. This node refuses data whose floor is below
-//! the local floor. Such data may have been deleted after the peer read it, and its tombstone may
-//! already be purged. Storing the data would then undo the deletion.
+//! This node refuses data that a peer read under a lower floor. Storing that data could undo a
+//! later deletion whose tombstone is already purged.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -96,9 +95,8 @@ pub enum StoreError {
     Unknown,
 }
 
-/// Treats a damaged object as absent, so that a scan can continue. The store has already reported
-/// the damage, and the scans on the other replicas still see that key. Any other failure stays an
-/// error.
+/// Treats a damaged object as absent, so that a scan can continue. This is safe because the store
+/// has already reported the damage, and scans on the other replicas still see the key.
 pub fn skip_damaged<T>(result: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
     if matches!(result, Err(StoreError::Corrupt { .. })) {
         Ok(None)
@@ -196,8 +194,8 @@ fn combine_acks(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
     Local,
-    /// Another node created the change. Holds that node's purge floor at the time when it read the
-    /// data. See `proto::cluster::purge`.
+    /// The change comes from another node, or from a Paxos proposal. Holds the purge floor under
+    /// which its data was read. See `proto::cluster::purge`.
     Remote(u64),
 }
 
@@ -240,12 +238,11 @@ struct OverlayEntry {
     sequence: Sequence,
     /// The encoded object with its checksum, or `None` for a removal.
     object: Option<RecordBytes>,
-    /// The version in the index that this entry will replace. It is `Unknown` if the writer did not
-    /// read the key.
+    /// The version in the index that this entry will replace. It is `Unknown` in two cases:
     ///
-    /// It is also `Unknown` if the overlay already had an earlier entry for the key. That earlier
-    /// entry may never reach the index: the journal may refuse it, or the index thread may skip it
-    /// in favor of a newer version.
+    /// - The writer did not read the key.
+    /// - The overlay had an earlier entry for the key, which may or may not reach the index. The
+    ///   journal may refuse it, or the index thread may skip it in favor of a newer version.
     indexed_version: PreviousVersion,
     /// This version's cost against the overlay's size limit.
     charged_bytes: usize,
@@ -285,10 +282,10 @@ struct Shared<I> {
     change_feeds: feeds::Feeds,
     change_log_events: logs::ChangeLogEvents,
     field_indexes: Arc<fields::FieldIndexes>,
-    /// Whether this node's actor (writer id) must stop writing, because the journal has refused a
-    /// write. This node has dropped the refused write, but a peer may have received it. The actor's
-    /// next version of the key would lack the refused write's changes. Yet it would replace that
-    /// write on the peer, because a version supersedes all earlier versions by the same actor.
+    /// Whether the current actor must stop writing, because the journal has refused a write.
+    ///
+    /// A peer may have received the refused write. If the same actor wrote that key again, the new
+    /// version would supersede the refused write on the peer, without including its changes.
     is_actor_blocked: AtomicBool,
     /// Whether the store's files were removed or renamed. A restart would then lose new writes.
     are_files_missing: AtomicBool,
@@ -353,9 +350,9 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Switches to a new actor (writer id), and waits until the id is durable. After an error, the
     /// old actor remains in use.
     ///
-    /// The node must call this before it drops keys. A new version supersedes all earlier versions
-    /// of the key by the same actor. If the old actor wrote to a dropped key, it would thus
-    /// supersede its earlier versions on other nodes without having read them.
+    /// The node must call this before it drops keys. If the old actor wrote a dropped key again,
+    /// the write would supersede that actor's earlier versions on other nodes without having read
+    /// them.
     pub async fn renew_actor(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
@@ -457,9 +454,9 @@ impl<D: Disk, I: Index> Store<D, I> {
                 return Ok((self.barrier_unless_durable(&partition, key)?, output));
             }
             // A blocked actor must not write, because `old_object` may lack a write that the
-            // journal refused. This check cannot miss such a refusal: the actor is blocked before
-            // the refused write leaves the overlay, and the partition's lock has been held since
-            // `old_object` was read.
+            // journal refused. This check has no race: a refusal blocks the actor before it removes
+            // the write from the overlay, and `old_object` was read under the lock that is still
+            // held.
             Decision::Store(..) | Decision::LogAndStore(..)
                 if origin == Origin::Local && self.is_actor_blocked() =>
             {
@@ -615,9 +612,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.summaries
     }
 
-    /// Whether a partition's Merkle tree can be compared with those of other replicas. The tree
-    /// must include all local writes. The last write must also be old enough to have reached the
-    /// other replicas.
+    /// Whether a partition's Merkle tree can be compared with those of other replicas: it includes
+    /// all local writes, and the last write is old enough to have reached those replicas.
     pub fn is_merkle_tree_stable(&self, partition: PartitionId) -> bool {
         let are_writes_applied = self.shared.lock(partition).overlay.is_empty();
         are_writes_applied && self.summaries().is_quiet(partition)
@@ -689,13 +685,14 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Flushes queued writes, checkpoints the index and closes the journal. Blocks.
     pub fn close(&self) {
         // Wait for a barrier record, so that all submitted records reach the index thread before it
-        // stops. Close the journal last, so that it can record the index thread's final checkpoint.
-        // Without that checkpoint, the next start would replay the records.
+        // stops.
         let (ack, ack_receiver) = oneshot::channel();
         if self.journal.submit(record::encode_barrier(), ack).is_ok() {
             let _ack_result = ack_receiver.blocking_recv();
         }
 
+        // Close the journal last, so that it can record the index thread's final checkpoint.
+        // Without that checkpoint, the next start would replay the records.
         self.index_progress.close();
         self.journal.close();
     }

@@ -149,7 +149,7 @@ pub struct LostKeys {
     store: DiskStore,
     /// The key ranges that may be lost.
     pub gaps: Vec<Gap>,
-    /// The keys whose objects are known to be lost. Each lies in one of the `gaps`.
+    /// The keys whose stored objects are damaged. Each lies in one of the `gaps`.
     pub damaged_keys: Vec<IndexKey>,
 }
 
@@ -256,9 +256,10 @@ fn position_of_index(
     }
 }
 
-/// Advances the journal position that is stored in the index's tables to `next_group`. That
-/// position lags behind if the latest journal groups changed no key. The saved summaries are then
-/// the only record of the current position, so call this before removing them.
+/// Advances the journal position in the index's tables to `next_group`.
+///
+/// Call this before removing the saved summaries. If the latest journal groups changed no key, only
+/// the summaries record the current position.
 fn advance_position(
     index_dir: &Path,
     checkpoint_group: Option<u64>,

@@ -41,9 +41,8 @@ impl WatchedDirs {
     /// The first watched directory that is missing or was replaced. A directory that cannot be
     /// checked counts as present.
     ///
-    /// A missing journal (write-ahead log) directory is not reported here: [`WatchedFiles`] reports
-    /// its files as lost instead. That is because startup treats a missing journal directory like
-    /// missing journal files.
+    /// A missing journal (write-ahead log) directory is the exception. Startup treats it like
+    /// missing journal files, so it is left to [`WatchedFiles`], which reports those files.
     pub fn first_lost(&self, data_dir: &Path) -> Option<PathBuf> {
         for (name, recorded_id) in &self.0 {
             let path = data_dir.join(name);
@@ -78,9 +77,8 @@ impl WatchedFiles {
     /// The first needed file that is missing or was replaced. A file that cannot be checked counts
     /// as present.
     ///
-    /// The node itself may remove files during the check. Those files are not lost. To exclude
-    /// them, `list_needed` is called before and after the check, and a file is reported only if
-    /// both lists have it.
+    /// A file is reported only if `list_needed` lists it both before and after the check. This
+    /// excludes files that the node itself removes in the meantime.
     pub fn first_lost(&mut self, list_needed: impl Fn() -> NeededFiles) -> Option<LostFile> {
         let needed_before = list_needed();
         self.0.retain(|path, _| {

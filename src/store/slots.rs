@@ -30,7 +30,8 @@ const UNREFERENCED_SLOT_RETENTION: Duration = Duration::from_secs(600);
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Slots {
-    /// The release that runs. `None` means the manually installed program.
+    /// The approved release, or `None` for the installed program. It runs unless another release is
+    /// on trial or the installed program is at least as new.
     pub current: Option<String>,
     pub trial: Option<Trial>,
     /// The last release that failed on this machine.
@@ -149,9 +150,8 @@ pub fn rollback_release(data_path: &Path) -> Option<String> {
         return None;
     }
 
-    // The previous release must be able to read the data. The last step of an upgrade raises the
-    // data's format level (format version). If the process stopped just after that step, `previous`
-    // is still set, although that release cannot read the new format.
+    // `previous` may be set although that release cannot read the data. This happens if the process
+    // stopped just after an upgrade's last step, which raises the data's format level (version).
     let can_read_data =
         FormatLevel::of_release(&previous) >= identity::format_level(&data_path.join("identity"));
     can_read_data.then_some(previous)

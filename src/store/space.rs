@@ -3,14 +3,13 @@
 use std::io;
 use std::path::Path;
 
-/// The inode reserve: writes are refused when fewer inodes are free. The reserve is capped at a
-/// tenth of all inodes. A node needs this reserve for the hundreds of files that it creates itself:
-/// journal segments, compaction tables, log segments and crash reports.
+/// Writes are refused when fewer inodes than this are free, or fewer than a tenth of all inodes if
+/// that is less. The reserve is for the hundreds of files that a node creates itself: journal
+/// segments, compaction tables, log segments and crash reports.
 const INODE_RESERVE: u64 = 512;
 /// The storage index (an LSM tree) stops checkpointing below this many free inodes, because a
-/// checkpoint creates several files. The threshold is lower than `INODE_RESERVE`, so checkpoints
-/// continue after writes are refused. That helps, because a checkpoint frees the inodes of old
-/// journal segments.
+/// checkpoint creates several files. The threshold is below `INODE_RESERVE` so that checkpoints can
+/// still free old journal segments while writes are refused.
 const CHECKPOINT_INODES_MIN: u64 = 32;
 
 /// The free and total space of a file system.

@@ -18,9 +18,8 @@ const CHECKSUM_TAG: &[u8] = b"local tasks";
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LocalTasks {
     pub tasks: Shared<Tasks>,
-    /// The revision of the cluster's task definitions that `tasks` reflects. Just after startup,
-    /// the node's replica of the cluster metadata may still hold an older revision, which is
-    /// ignored.
+    /// The revision of the cluster's task definitions that `tasks` reflects. It is used to ignore
+    /// older definitions, which the node's copy of the cluster metadata may hold after startup.
     pub synced_revision: u64,
 }
 

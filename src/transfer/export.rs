@@ -1,7 +1,9 @@
-//! Streams a bucket in key order as NDJSON or CSV, read from a quorum of replicas. The output is
-//! produced in chunks. Each chunk is encoded on a blocking thread, but no thread is held while the
-//! client reads. If a row cannot be exported, the export aborts instead of skipping it. A CSV
-//! export reads the bucket twice, because its header lists the columns of all rows.
+//! Exports a bucket in key order as NDJSON or CSV. Each key is read from a quorum of replicas. If a
+//! row cannot be exported, the export aborts instead of skipping it. A CSV export reads the bucket
+//! twice, because its header lists the columns of all rows.
+//!
+//! The output is streamed in chunks. Each chunk is encoded on a blocking thread, but no thread is
+//! held while the client reads.
 
 use std::io;
 use std::sync::Arc;
@@ -391,7 +393,8 @@ impl ExportState {
     }
 }
 
-/// The value of a key for a CSV row. Fails if the key has siblings (several concurrent values).
+/// The value of a key for a CSV row, or `None` if the key is deleted or expired. Fails if the key
+/// has siblings (several concurrent values).
 fn single_value_for_csv<'o>(
     key: &Key,
     object: &'o Object,

@@ -255,8 +255,8 @@ impl Imports {
         // access was revoked.
         self.control.recheck_access(caller)?;
         let mut scanned_file = self.scan_file(file?, options).await?;
-        // Free the hashes of the file's keys. Only a mirror needs them: a scheduled import that
-        // also deletes the keys that its file lacks.
+        // Free the key digests. Only a mirror needs them. A mirror is a scheduled import that also
+        // deletes the keys that its file lacks.
         drop(scanned_file.take_file_keys());
 
         // Check again that the bucket is writable. A mirror may have started to use the bucket
@@ -637,8 +637,8 @@ impl FileScan {
         xxh3_64_with_seed(key, self.digest_seed)
     }
 
-    /// Refuses a file with too few valid rows. Also refuses repeated keys if the user chose no key
-    /// column. The keys then come from the first column, which may be the wrong choice.
+    /// Refuses a file with too few valid rows. If the user chose no key column, also refuses
+    /// repeated keys, because they suggest that the default (the first column) is wrong.
     fn check(&self, parse_options: &ParseOptions) -> Result<(), FileRefusal> {
         if let Some(RowError {
             line,
@@ -780,7 +780,8 @@ pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
         .is_ok())
 }
 
-/// For the fuzzer: parses a file without a node. Panics if a row's value is not valid JSON.
+/// For the fuzzer: parses a file without a node. Panics if a row of a CSV file, or of a file read
+/// with `key`, yields a value that is not valid JSON.
 pub fn fuzz_rows(bytes: &[u8], format: Format, key: Option<&str>) {
     let key_spec = key.map(str::to_owned);
     let parse_options = ParseOptions {

@@ -1,10 +1,11 @@
-//! Chooses the TLS certificate that the node presents to clients. A certificate that the operator
-//! supplies ("customer certificate" in the code) takes precedence. Without one, the node uses the
-//! cluster's certificate authority (CA) to issue its own certificate, for all of its names and
-//! addresses. The node reissues its own certificate before it expires, and when the names change.
+//! Chooses the TLS certificate that the node presents to clients. A customer certificate, which the
+//! operator supplies, takes precedence. Without one, the node uses the cluster's certificate
+//! authority (CA) to issue its own certificate, for all of its names and addresses. The node
+//! reissues its own certificate before it expires, and when the names change.
 //!
 //! A certificate is served only if it parses and matches its private key. It must also be within
-//! its validity period, unless a function's comment says otherwise.
+//! its validity period, except in `for_stopped_node` and
+//! `load_customer_certificate_ignoring_dates`.
 
 pub mod uploaded;
 
@@ -238,7 +239,7 @@ fn canonical_name(name: &str) -> String {
         .map_or_else(|_| name.to_ascii_lowercase(), |address| address.to_string())
 }
 
-/// The customer's certificate, if it is valid now.
+/// Loads the customer's certificate. Fails unless it is valid now.
 pub fn load_customer_certificate(
     files: &CertificateFiles,
 ) -> Result<ServerCertificate, CertificateError> {

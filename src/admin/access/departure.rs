@@ -16,10 +16,11 @@ use std::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A peer may claim that this node was removed. This node believes the claim only after this long
-/// without contact with the Raft group. A false claim must not cause the deletion of the CA key.
-/// For example, a node on which disaster recovery was run by mistake tells all healthy nodes that
-/// they were removed.
+/// How long this node must be out of contact with the Raft group before it believes a peer's claim
+/// that it was removed. A node that is already leaving does not wait.
+///
+/// The wait keeps a false claim from deleting the CA key. For example, if disaster recovery is run
+/// on a node by mistake, that node tells all healthy nodes that they were removed.
 const RAFT_CONTACT_LOST_MIN: Duration = Duration::from_secs(10);
 
 /// Contact with the Raft leader refutes a removal claim only if it occurs at least this long after
@@ -120,7 +121,8 @@ impl Worker<DepartureProgress> for IdentityFiles {
     }
 
     async fn finish(self: &Arc<Self>, progress: &mut DepartureProgress) {
-        // Check once more, because operators stop a node right after it has left the cluster.
+        // Check once more at shutdown, because an operator may stop a node right after it has left
+        // the cluster.
         self.work(progress).await;
     }
 }

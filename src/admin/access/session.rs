@@ -1,11 +1,11 @@
 //! Signs users in with a password or a one-time link. The first user signs up with the claim code,
-//! a secret that the node logs while it has no users. The module
-//! [`ringfort_proto::access::throttle`] slows down the guessing of passwords and codes. Checking an
-//! unknown user name takes as long as checking a known one, so timing does not reveal which users
-//! exist.
+//! a secret that the node logs while it has no users.
 //!
-//! Throttling never locks a user out completely. The user can still sign in from another IP
-//! address, and can always sign in from the node's own machine.
+//! Checking an unknown user name takes as long as checking a known one, so timing does not reveal
+//! which users exist.
+//!
+//! [`ringfort_proto::access::throttle`] slows down the guessing of passwords and codes. It counts
+//! failures per IP address, so an attacker at another address cannot lock a user out.
 
 use std::net::IpAddr;
 

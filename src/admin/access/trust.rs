@@ -39,7 +39,8 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::identity::peer::{self, PeerCredentials};
 use ringfort_store::identity::{Identity, IdentityError, replacement};
 
-/// How long an API request waits for all members to complete a step of a CA replacement.
+/// How long `begin_step` waits for all members to pin their keys, and again for them to complete
+/// the step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -233,10 +234,9 @@ impl TrustService {
 
     /// Performs this node's part of the current replacement step.
     ///
-    /// `verified_step` identifies the last step whose result this process has verified in
-    /// `identity/`, by the new CA's SHA-256 and the step. It is not persisted, so the files are
-    /// verified again after each restart. They may have been restored from an older snapshot while
-    /// the node was down.
+    /// `verified_step` holds the new CA's SHA-256 and the last step for which this process has
+    /// verified the files in `identity/`. It is not persisted, because the files may be restored
+    /// from an older snapshot while the node is down.
     async fn perform_current_step(
         &self,
         verified_step: &mut Option<([u8; 32], TrustStep)>,
@@ -329,16 +329,16 @@ impl TrustService {
         pem_and_key.ok_or_else(|| NodeError::Unprocessable(missing_key_message.to_owned()))
     }
 
-    /// Responds to a member with the new CA's certificate and private key. A node that was removed
-    /// before the replacement started is refused even if this node's control state is stale. If the
-    /// state lacks the replacement, every request is refused. If the state has the replacement, it
-    /// also has every earlier removal, because Raft entries apply in order.
+    /// Sends the new CA's certificate and private key to a member that requests them.
     pub async fn handle_new_authority_request(
         &self,
         requester: NodeId,
         ca_sha256: [u8; 32],
     ) -> DiagnosisResponse {
         let state = self.control.state();
+        // Requiring the replacement to be in the local state makes the membership check safe even
+        // if that state is stale. Raft entries apply in order, so a state that has the replacement
+        // also has every removal that preceded it.
         let is_current =
             latest_replacement(&state).is_some_and(|current| current.authority_hash == ca_sha256);
         if !is_current || state.member(requester).is_none() {

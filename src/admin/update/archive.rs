@@ -3,8 +3,8 @@
 //! signed with zipsign.
 //!
 //! The signature also covers the original file name, so one release cannot be passed off as
-//! another. The uploaded file may still be renamed, because the original name is reconstructed from
-//! the archive's top-level directory.
+//! another. Renaming the file does no harm, because verification reconstructs the original name
+//! from the archive's top-level directory.
 
 use std::fs::{File, Permissions};
 use std::io::{Read, Seek};

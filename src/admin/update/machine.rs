@@ -246,10 +246,10 @@ impl UpgradeService {
             RolloutAction::Fetch => {}
             RolloutAction::Report(MachineProgress::Ready) => {
                 self.update_slots(|slots| slots.last_failure = None).await?;
-                // Once a new upgrade starts, the running release is settled (can no longer be
-                // rolled back). A settled release's launcher may take over from an older launcher.
-                // Request that takeover before the preflight check, because the incoming release
-                // may refuse the older launcher.
+                // The incoming release may refuse an old launcher, so upgrade the launcher to the
+                // running release before the preflight check. This is allowed only if the running
+                // release has settled, that is, can no longer be rolled back. Starting a new
+                // upgrade settles it.
                 let launcher_version = if state.upgrade.has_settled(release::own()) {
                     self.program.take_over_launcher().await?
                 } else {
@@ -399,8 +399,8 @@ impl UpgradeService {
                 .await?;
         }
 
-        // The format level normally rises when a new feature is first used. Do not wait for that,
-        // because some of the new release's safeguards also need the new formats.
+        // Raise the format level now instead of at the first use of a new feature, because some of
+        // the new release's safeguards also need the new formats.
         let may_raise_level = rollout.stage == Stage::Finalized
             && FormatLevel::of_release(&rollout.release) == FormatLevel::NEWEST;
         if has_lowest_id
@@ -572,8 +572,8 @@ impl UpgradeService {
         let program = slots::program_path(self.disk.dir(), release);
         if release == launcher_version || !program.exists() {
             // The launcher's own release needs no check, because it has already run on this
-            // machine. A refused upload may have left a slot with the same version. That slot never
-            // runs, because this version always starts from the launcher's executable.
+            // machine. It always starts from the launcher's executable, even if a refused upload
+            // has left a slot with the same version.
             return Ok(());
         }
 

@@ -1,8 +1,9 @@
 //! Upgrades the launcher and the installed program to the running release, once that release has
-//! "settled" (can no longer be rolled back).
-//! - The launcher is the parent process that starts a release. Each release is stored in a "slot",
-//!   a subdirectory of the data directory.
-//! - The installed program is the executable that the system service and the command line run.
+//! settled, which means that it can no longer be rolled back.
+//!
+//! The launcher is the parent process that starts a release. The installed program is the
+//! executable that the system service and the command line run. A slot is the subdirectory of the
+//! data directory that stores one release.
 //!
 //! This code runs in the worker process, which is the launcher's child. The worker cannot replace
 //! the launcher or the installed program, so it only records that the release has settled. The old
@@ -155,8 +156,8 @@ impl InstalledProgram {
     /// Requests a takeover by this release's launcher. Returns the version of the launcher that
     /// runs afterwards. Call this only after this release has settled.
     pub(super) async fn take_over_launcher(&self) -> Result<String, NodeError> {
-        // Wait until this release's probation (trial period) has ended. A release can be settled in
-        // the cluster and still on probation here, if this machine joined after the upgrade.
+        // Wait until this release's probation, its trial period on this machine, has ended. If the
+        // machine joined after the upgrade, a settled release can still be on probation.
         let is_on_probation = |data_dir: &Path| {
             Ok(Slots::read(data_dir)
                 .trial
@@ -321,15 +322,15 @@ fn link_signed_file(data_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Runs `program version --json`, and returns the release of that executable. The installed program
-/// normally delegates commands to a newer executable in a slot, and would then report the newer
-/// release. Here it inherits the worker's environment variables, which turn delegation off.
+/// Returns the version of the executable `program`, by running `program version --json`.
 async fn query_release(program: &Path) -> Result<String, NodeError> {
     #[derive(Deserialize)]
     struct VersionOutput {
         release: String,
     }
 
+    // The child inherits the worker's environment variables. Without them, the installed program
+    // would delegate the command to a newer executable in a slot, and report that one's version.
     let mut command = Command::new(program);
     command
         .args(["version", "--json"])

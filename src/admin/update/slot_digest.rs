@@ -30,8 +30,8 @@ impl SlotDigestCache {
             return Ok(false);
         }
 
-        // Skip the digest comparison if the rollout records no file. Also skip it if this process
-        // already runs the release, because its slot could not be replaced after a mismatch.
+        // Skip the digest comparison if the rollout records no file. Also skip it for the release
+        // that this process runs, because that slot is in use and cannot be replaced anyway.
         let expected_file = match rollout.file {
             Some(file) if rollout.release != release::own() => file,
             Some(_) | None => return Ok(true),

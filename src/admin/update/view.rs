@@ -84,7 +84,7 @@ pub struct MachineView {
     pub state: MachineState,
     /// How long the machine was unavailable during its restart.
     pub away_ms: Option<u64>,
-    /// The number of requests that the machine answered with an error after its restart.
+    /// The number of requests that the machine answered with a 5xx status after its restart.
     pub failed_requests: Option<u64>,
     /// Why the update failed on this machine.
     pub reason: Option<String>,

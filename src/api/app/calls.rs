@@ -82,7 +82,7 @@ async fn call_app(State(node): State<Node>, request: Request) -> Response {
 }
 
 /// Authorizes the request, reads its body and enqueues the call to the app's handler. Returns a
-/// placeholder response. The HTTP layer replaces the placeholder once the handler has responded.
+/// placeholder, which the HTTP layer replaces with the handler's response.
 async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let (mut parts, body) = request.into_parts();
     let caller: Caller = parts.extensions.remove().ok_or(NodeError::Unconfirmed)?;
@@ -99,11 +99,11 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let body = content_coding::decode(&mut parts.headers, encoded_body.bytes, body_bytes_max)
         .map_err(|error| coding_error_to_problem(&error, body_bytes_max))?;
 
-    // Only requests to the web port, which serves the app's pages to browsers, have a `PageCsp` (a
-    // Content-Security-Policy). For these requests, build the URL from the configured public
-    // origin. If the node is behind a proxy, the app's redirects then point to the proxy and not to
-    // the node.
+    // Only a request to the web port, which serves the app's pages to browsers, carries a
+    // Content-Security-Policy (`PageCsp`).
     let page_csp = parts.extensions.remove::<PageCsp>();
+    // On the web port, prefer the configured public origin. Otherwise the app's redirects would
+    // bypass a proxy in front of the node.
     let public_origin = if page_csp.is_some() {
         node.configuration.current().web.url.clone()
     } else {
@@ -157,9 +157,8 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             };
         }
 
-        // On all ports but the web port, the app shares its origin with the admin console. A script
-        // in the app's response could then use an admin's console session. So on these ports
-        // (`page_csp` is `None`), forbid browsers to execute the response.
+        // Forbid browsers to execute the response, except on the web port. On the other ports, the
+        // app shares its origin with the admin console, so a script could use an admin's session.
         match page_csp {
             Some(PageCsp(policy)) => {
                 response

@@ -1,10 +1,9 @@
-//! In the deployed JavaScript app, an object is like an actor: it has persistent state, methods and
-//! a timer. These routes call an object's method, run its timer handler, and show its state. The
-//! app's own code calls an object through `ctx.call`. Requests pass the object's id in the body or
-//! query, because clients and proxies would normalize its dots and slashes in a URL path.
+//! Routes that call an object's method, run its timer handler (`wake`), and show its state. An
+//! object is an actor in the deployed JavaScript app: it has persistent state, methods and a timer.
+//! A turn is one run of a method or of the timer handler.
 //!
-//! As in other actor systems, a turn is one run of an object's method or of its timer handler
-//! (`wake`).
+//! Requests pass the object's id in the body or query. In a URL path, clients and proxies would
+//! normalize the id's dots and slashes.
 
 use std::sync::Arc;
 
@@ -106,8 +105,8 @@ pub struct MethodCall {
     pub argument: Option<Box<RawValue>>,
     /// An idempotency key. If the same caller repeats a call with the same method and key, the
     /// method does not run again, and the first call's result is returned. A repeat with a
-    /// different argument fails with 409. The exception is a key that is a queue job's id: a retry
-    /// of that job may send a different argument.
+    /// different argument fails with 409, unless the key identifies the queue job that makes the
+    /// call.
     #[serde(rename = "once")]
     pub idempotency_key: Option<String>,
 }

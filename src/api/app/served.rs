@@ -18,7 +18,7 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// The headers that are copied from the app handler's response to the final response. All others
+/// The headers that are copied from the app handler's response to a 2xx or 304 response. All others
 /// are dropped, because a header such as `Content-Type` could make a browser execute an uploaded
 /// file as a web page.
 const FORWARDED_HEADERS: [HeaderName; 3] = [

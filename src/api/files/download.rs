@@ -76,8 +76,8 @@ pub(super) async fn read(
     }
 }
 
-/// Decodes a file's metadata record, and returns the file's current version if there is one.
-/// `metadata_row` is that record, as read from the key-value store under the file's key.
+/// Returns the file's current version, if it has one. `metadata_row` is what the key-value store
+/// holds under the file's key.
 fn current_version(metadata_row: Option<&ReadValue>) -> Result<Option<Version>, NodeError> {
     let sibling = metadata_row.and_then(|row| row.object.live_siblings(row.now_ms).next());
     Ok(files::decode_stored_row(sibling)?.current)
@@ -214,9 +214,8 @@ impl FileRequest {
             .files
             .download(self.file.clone(), version, byte_range);
         // Read the first chunk before sending the headers, so that a failure can still become an
-        // error response. An unreadable later chunk only aborts the download. But when the client
-        // resumes, that chunk is the first of the new range, so the client then gets the error
-        // response.
+        // error response. A client whose download broke off at an unreadable chunk gets this error
+        // when it resumes.
         download.fill_buffer().await?;
 
         // If a later chunk fails, the connection closes before `Content-Length` bytes are sent, so

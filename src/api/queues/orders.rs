@@ -205,11 +205,9 @@ async fn run_job_command(
     parameter::parse(&parts.uri, &[])?;
     let selection = body::read_json(&node, &parts.headers, body).await?;
 
-    // `JobRun` is present if the cluster's JavaScript app sends this request while running a job.
-    // If that job is a retry, its idempotent enqueue requests normally return the job ids saved by
-    // an earlier attempt, and enqueue nothing. But cancelling a job frees its idempotency key, so
-    // the next request with that key must enqueue a new job. `record_cancel` therefore makes the
-    // rest of this attempt ignore the saved ids.
+    // `JobRun` is present if the deployed app sends this request while running a job. A retried job
+    // normally replays its idempotent enqueue requests from saved results. That must stop after a
+    // cancellation, which frees the cancelled jobs' idempotency keys for new jobs.
     if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
         && command == JobCommand::Cancel
     {

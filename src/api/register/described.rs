@@ -1,9 +1,9 @@
 //! Describes the `/v1/register` routes for the OpenAPI document. Most functions are named after the
 //! handler that they describe.
 //!
-//! A register is a bucket of locks. A lock's name is its id, for example a device id. The holder
-//! can save a value (the state) in the lock, and must send its fencing token (`fence`) to do so.
-//! The payload of a save with a stale token is kept separately as a "refused state".
+//! A register is a bucket of locks. Each lock is named by an id, such as a device id. The holder
+//! can save a value, the "state", in the lock. A save must include the holder's fencing token
+//! (`fence`). If that token is stale, the value is kept separately as a "refused state".
 
 use serde_json::json;
 

@@ -28,8 +28,8 @@ pub struct WebSection {
     /// other entry must match exactly.
     #[serde(rename = "public")]
     pub public_paths: Vec<String>,
-    /// The handler paths that devices may call, matched like the public paths. If the list is
-    /// absent, devices may call every path. Packages built for Ringfort 0.5.0 have no such list.
+    /// The handler paths that devices may call, matched like `public_paths`. If the list is absent,
+    /// as in packages built for Ringfort 0.5.0, devices may call every path.
     #[serde(rename = "devices")]
     pub device_paths: Option<Vec<String>>,
     pub content_security_policy: Option<String>,
@@ -87,8 +87,8 @@ impl WebSection {
         })
     }
 
-    /// Whether a device may call `path`, which need not be normalized. In `device_paths`, the entry
-    /// "/app" matches both "/app" and "/app/".
+    /// Whether a device may call `path`, which need not be normalized. Devices may call the public
+    /// paths as well as `device_paths`. In `device_paths`, the entry "/app" also matches "/app/".
     pub(crate) fn is_open_to_devices(&self, path: &str) -> bool {
         let Some(entries) = &self.device_paths else {
             return true;

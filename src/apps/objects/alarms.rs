@@ -2,7 +2,7 @@
 //! state). Each object is stored in one row. Its alarms are a field of that row, so they are
 //! committed together with its state. An index on that field finds the objects that have alarms.
 //!
-//! An alarm's text never contains an object's id.
+//! The text of a reported alarm gives the class and the number of objects, but never their ids.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,15 +75,13 @@ impl Objects {
         }
     }
 
-    /// Retries the objects that keep failing, by firing their timers. The regular scan for due
-    /// timers would miss an object whose retry was scheduled far in the future by a wrong clock.
-    ///
-    /// This node retries only the objects for which it is the first live replica. For those,
-    /// `remote_first_owner` returns `None`.
+    /// Retries the objects that keep failing, by firing their timers. The scan for due timers is
+    /// not enough, because a wrong clock may have scheduled a retry far in the future.
     fn retry_failing_objects(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
         let keys = ids
             .iter()
             .filter_map(|id| Some(self.resolve(class, id).ok()?.key));
+        // Skip an object if its first live replica is another node, which retries it instead.
         for key in keys.filter(|key| self.kv.strong().remote_first_owner(key).is_none()) {
             worker::spawn_for_request("due row", Arc::clone(self).fire_timer(class.clone(), key));
         }

@@ -28,9 +28,8 @@ use ringfort_runtime::join::join_all;
 /// The maximum number of attempts to write a put whose key is changed concurrently. After the last
 /// attempt, the put stays in the object's row for a later delivery.
 const PUT_ATTEMPTS_MAX: usize = 8;
-/// The delay between delivery attempts while a single bucket is being restored from a backup.
-/// Unlike the delay during a restore of the whole cluster, it cannot grow with the restore's
-/// duration, because the start time is not recorded.
+/// The delay between delivery attempts while a single bucket is being restored from a backup. It
+/// does not grow with the restore's duration, because such a restore records no start time.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The value of a put is not valid Base64.
@@ -288,9 +287,8 @@ impl Objects {
         Err(NodeError::Busy)
     }
 
-    /// Assigns a timestamp (hybrid logical clock) to each put except enqueued jobs. The timestamps
-    /// define the order of the puts. A put gets no timestamp while its bucket is being restored
-    /// from a backup, because the restore gives the bucket's values new timestamps.
+    /// Orders the puts by assigning hybrid logical clock timestamps to them. Enqueued jobs get no
+    /// timestamp. Does nothing if the cluster's data format level is below 4.
     pub(super) fn assign_put_timestamps(&self, puts: &mut [Put]) {
         let control_view = self.control.view();
         if control_view.state.level() < FormatLevel::FOUR {
@@ -298,6 +296,8 @@ impl Objects {
         }
 
         for put in puts.iter_mut().filter(|put| put.job_options.is_none()) {
+            // Skip a bucket that is being restored, because the restore gives its values new
+            // timestamps.
             let Ok(bucket) = control_view
                 .check_not_restoring(&put.bucket)
                 .and_then(|()| control_view.value_bucket(&put.bucket))

@@ -39,10 +39,9 @@ use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
 /// bucket has a change log. The device has already been charged about this much for the request
 /// itself.
 const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
-/// The size limit of a method's output ([`ObjectChange`]). The object's row must fit into one
-/// stored value, and holds both this output and the last sixteen call results, which deduplicate
-/// retries. The limit is only a safety net, because Ringfort's JavaScript wrapper around the method
-/// enforces lower limits.
+/// The size limit of a method's output ([`ObjectChange`]). The output and the last sixteen call
+/// results must together fit into the object's row, which is one stored value. This limit is only a
+/// safety net: Ringfort's JavaScript wrapper around the method enforces lower ones.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// If the nodes' clocks disagree by more than this, a method fails when it reads the time
 /// (`me.now`).
@@ -270,10 +269,10 @@ impl Objects {
                         step = TurnStep::Read;
                         continue;
                     };
-                    // If this process was paused, the caller may have timed out and sent later
-                    // calls to another node. This call must not commit after those, so drop it.
-                    // That is safe, because the method has had no effect yet. The row's conditional
-                    // write is not enough, because the later calls may have left the row unchanged.
+                    // During a pause of this process, later calls may have run on another node.
+                    // This call must not commit after them, so drop it while it has had no effect.
+                    // The conditional write is not enough, because those calls may have left the
+                    // row unchanged.
                     if self.was_paused_since_arrival(call, received_at) {
                         return Err(unavailable_error("its machine was frozen"));
                     }
@@ -303,8 +302,9 @@ impl Objects {
         }
     }
 
-    /// Whether this process was paused after the call arrived. If so, the call must not commit: the
-    /// caller may have timed out and sent later calls to another node.
+    /// Whether this process was paused after the call arrived. The caller may then have timed out
+    /// and sent later calls to another node. Always false for a timer, and in a single-node
+    /// cluster.
     fn was_paused_since_arrival(&self, call: &ObjectCall, received_at: Instant) -> bool {
         call.trigger != Trigger::Timer
             && !pulse::last_pause_within(received_at.elapsed()).is_zero()
@@ -339,10 +339,10 @@ impl Objects {
     ) -> Result<Option<Sibling>, ObjectError> {
         let result = match call.trigger {
             Trigger::Timer => self.kv.strong().read(&object.key).await,
-            // Use a read that also completes or aborts all pending Paxos writes to the row. Suppose
-            // that a call to set a flag has timed out with its write still pending. After a plain
-            // read, a later call to clear the flag would write nothing. The pending write could
-            // then still set the flag.
+            // This read also completes or aborts all pending Paxos writes to the row. Without that,
+            // the pending write of a timed-out call could override a later call. For example, a
+            // call to clear a flag would find it clear and write nothing, and the pending write
+            // could then set it.
             Trigger::Call { .. } | Trigger::Wake => {
                 self.kv.strong().read_settled_as_writer(&object.key).await
             }
@@ -356,8 +356,8 @@ impl Objects {
             // conditional write fails and the turn restarts.
             //
             // Do not speculate if the change log is full. The write would be refused before its
-            // condition is checked, so a stale row would go unnoticed. On the current row, the call
-            // might need no write and so succeed.
+            // condition revealed a stale row. The call would then fail, even if it needs no write
+            // on the current row.
             Some(local_row) if self.kv.check_key_log_not_full(&object.key).is_ok() => turn
                 .start_from_local_row(
                     row_and_etag(local_row.as_ref()),
@@ -408,9 +408,11 @@ impl Objects {
         bytes as u64
     }
 
-    /// Runs the method in an engine process. The outer error means that the method could not be
-    /// run. The inner error is a failure of the app's code. `None` means that the caller must read
-    /// the row and run the method again.
+    /// Runs the method in an engine process. The result is one of:
+    ///
+    /// - `Ok(Some(_))`: the method's change, or its failure.
+    /// - `Ok(None)`: the row must be read, and the method run again.
+    /// - `Err(_)`: the method could not be run.
     async fn run_method(
         &self,
         object: &ResolvedObject,
@@ -519,10 +521,10 @@ impl Objects {
         Ok(change)
     }
 
-    /// Checks whether a stale row caused a method's failure. This applies only to a speculative run
-    /// on the local replica's row; any other `outcome` is returned unchanged. Reads the current
-    /// row, and stores it in `prefetched_row` for the next step. If the local row was current, the
-    /// failure is confirmed. If it was stale, the method must run again.
+    /// Resolves a `SpeculativeFailure`, and returns any other `outcome` unchanged. If the method
+    /// ran on the current row, the failure is confirmed. Otherwise the result is `RetryNeeded`.
+    ///
+    /// Stores the current row in `prefetched_row`, so that the turn need not read it again.
     async fn confirm_failure(
         &self,
         object: &ResolvedObject,
@@ -652,9 +654,9 @@ impl Objects {
             WriteOptions::default(),
         )?;
 
-        // Check for a full change log only while the call's response is undecided. Later writes
-        // only record a failure, or that puts were delivered. If those writes were refused, the
-        // puts would be delivered again and again.
+        // Refuse the write for a full change log only while the call's response is undecided. Later
+        // writes only record a failure or the delivery of puts. Refusing those would cause the puts
+        // to be delivered again and again.
         if !turn.is_response_decided() {
             self.kv.check_key_log_not_full(&object.key)?;
         }

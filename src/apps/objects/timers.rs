@@ -20,7 +20,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Objects {
     /// Returns the classes whose timers may fire, with their bucket ids. Omits each class whose
-    /// bucket is missing or is being restored from a backup.
+    /// bucket is missing or is being restored. The result is empty while a restore keeps the app
+    /// from running.
     fn available_classes(&self) -> BTreeMap<String, BucketId> {
         let control_view = self.control.view();
         if control_view.state.is_app_held() {
@@ -52,9 +53,8 @@ impl Objects {
 
     pub(super) async fn fire_timer(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
-        // The app is rolled back automatically only if calls from several senders fail. Derive the
-        // sender id from the object's key, so that all timer runs of one object count as one
-        // sender. A single failing object then cannot cause a rollback.
+        // All timer runs of an object count as one sender. If only one sender fails while others
+        // succeed, the app is not rolled back, so a single faulty object cannot force a rollback.
         let sender_id = Some(checksum::sha256_u64(&[key.as_bytes()]));
         let call = Arc::new(ObjectCall {
             class,

@@ -27,9 +27,9 @@ pub(super) fn find_template_near(code: &str, offset: usize, message: &str) -> Op
         .then(|| parts.join(WITHHELD))
 }
 
-/// Returns the constant parts of the string literal at the start of `code`. A runtime value stands
-/// between each two adjacent parts. For example, `'id ' + id` yields `["id ", ""]`: the text before
-/// and after the value of `id`.
+/// Splits the string literal at the start of `code` at each runtime value, and returns the constant
+/// parts. For example, `'id ' + id` yields `["id ", ""]`: the text before and after the value of
+/// `id`.
 fn constant_parts(code: &str) -> Option<Vec<String>> {
     let mut chars = code.chars();
     let quote = chars.next().filter(|quote| "\"'`".contains(*quote))?;

@@ -2,10 +2,11 @@
 //! starts the process, passes calls to it, and serves its nested requests. A process that violates
 //! the protocol is killed.
 //!
-//! A call is one invocation of the app's code. A nested request is a request that this code sends
-//! during a call. A [`DependencyFailure`] is an error response to a nested request that is not the
-//! app's fault. A job is a call that runs in the background, such as a queue's job. A job is
-//! abandoned once its caller has stopped waiting for it.
+//! - A call is one invocation of the app's code.
+//! - A nested request is a request that the code sends during a call. If it fails through no fault
+//!   of the app, that is a [`DependencyFailure`].
+//! - A job is a call that runs in the background, such as a queued job. It is abandoned once its
+//!   caller has stopped waiting for it.
 
 mod failed_calls;
 
@@ -94,9 +95,9 @@ pub(crate) struct Process {
     /// Whether the process may be replaced now. This is false while too many replaced processes are
     /// still finishing their jobs.
     is_replaceable: bool,
-    /// The most recent dependency failures, each with the number of the call that received it. One
-    /// call's dependency failure can also fail other calls that await the same promise, such as a
-    /// shared sign-in to an external server.
+    /// The most recent dependency failures, each with the number of the call that received it. They
+    /// are kept because other calls may await the same promise and fail for the same reason, for
+    /// example when they share a sign-in to an external server.
     dependency_failures: VecDeque<(u64, DependencyFailure)>,
     /// The native stack that the process sends when it receives a fatal signal.
     native_stack: Option<NativeStack>,
@@ -133,8 +134,7 @@ enum ProcessPhase {
     Serving,
     /// The call queue is closed, because this version of the app takes no more calls.
     Retired,
-    /// The process has exceeded a limit or died. Further failures of this kind are not reported for
-    /// it.
+    /// The process has exceeded a limit or died. Only the first such failure is recorded.
     Broken,
 }
 
@@ -231,7 +231,8 @@ impl Process {
         self.drain().await;
     }
 
-    /// Lets the open calls finish, and ends the process.
+    /// Lets the open calls finish, and ends the process. Calls that are still open after
+    /// `DRAIN_TIMEOUT` fail. Jobs have no such deadline, unless the process is `Broken`.
     pub(crate) async fn drain(mut self) {
         let started_at = time::mono();
         while !self.open_calls.is_empty()
@@ -408,9 +409,8 @@ impl Process {
             return self.version.requeue(call);
         }
 
-        // Jobs that share a process can delay each other, so every open job needs
-        // `has_shared_process`. It is enough to set it on the new job and on the latest open job,
-        // because the older jobs already have it.
+        // Mark the jobs that share this process, because they can delay each other. It is enough to
+        // mark the new job and the latest open job, because the older jobs are already marked.
         if self.has_cancelled_job || !self.open_calls.is_empty() {
             let latest_open_call = self
                 .open_calls

@@ -1,7 +1,8 @@
-//! Handles a queue's dead jobs, which are the jobs that the queue no longer retries. The queue's
-//! `dead` setting in the manifest names one of the app's functions. Each dead job is passed to that
-//! function, and is deleted if the function succeeds. Only one node runs the function. Every node
-//! polls for dead jobs, to raise an alarm if one stays unhandled for [`DEAD_JOB_ALARM_AGE_MS`].
+//! Passes each dead job (a job that its queue no longer retries) to the app function that the
+//! queue's `dead` setting names. The job is deleted if that function succeeds.
+//!
+//! Only one node runs the function. However, every node polls for dead jobs, and raises an alarm if
+//! a job stays unhandled for [`DEAD_JOB_ALARM_AGE_MS`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -120,8 +121,8 @@ impl Workers {
                 .filter_map(|job| time::parse_rfc3339(job.died_at.as_ref()?))
                 .chain(oldest_died_at_ms)
                 .min();
-            // If a dead job is overdue, raise the alarm without waiting for the remaining pages.
-            // They can take long if the handler fails for many jobs.
+            // If a dead job is overdue, raise the alarm now. Processing the remaining pages can
+            // take a long time if the handler fails for many jobs.
             if oldest_died_at_ms.is_some_and(|died_at_ms| {
                 died_at_ms + DEAD_JOB_ALARM_AGE_MS < self.cluster.earliest_time_ms()
             }) {

@@ -5,12 +5,13 @@ use std::time::Duration;
 /// The maximum size of one command in the Raft log. The largest real command, which starts an
 /// import, is several times smaller. The limit is also far below the size of a log segment.
 pub const CONTROL_COMMAND_BYTES_MAX: usize = 256 * 1024;
-/// The leader's heartbeat interval. The Raft library checks every 1.5 intervals whether a heartbeat
-/// is due.
+/// The leader's nominal heartbeat interval. Heartbeats are really 1.5 times as far apart, because
+/// the Raft library checks only that often whether one is due.
 pub const CONTROL_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 /// The leader lease: for this long after the leader's last message, a voter refuses to elect
-/// another leader. It spans three heartbeats, which the Raft library sends 1.5 intervals apart.
-/// After the lease, a voter waits a random time of up to one more lease, and then starts an
+/// another leader. It is long enough for three heartbeats, which are sent about 225 ms apart.
+///
+/// When the lease ends, a voter waits a random time of up to this duration, and then starts an
 /// election. So commands can commit again about 1.5 s after a leader dies.
 pub const CONTROL_LEASE: Duration = Duration::from_millis(750);
 /// A node no longer counts as the leader if a write to its own disk takes longer than this.

@@ -6,8 +6,8 @@ use std::time::Duration;
 /// The maximum size of one crash report. Several reports fit into an email, and a single report
 /// fits into one frame between nodes.
 pub const CRASH_REPORT_BYTES_MAX: usize = 1024 * 1024;
-/// The maximum total size of the crash reports that a machine stores for any one node. It is ample,
-/// because a whole page of reports takes a few hundred KiB at most.
+/// The maximum total size of the crash reports that a machine stores about one node. It is ample,
+/// because a typical report is far smaller than `CRASH_REPORT_BYTES_MAX`.
 pub const CRASH_BYTES_PER_NODE_MAX: u64 = 16 * 1024 * 1024;
 /// The maximum number of entries in each list of a report, such as members and threads.
 pub const CRASH_LIST_ENTRIES_MAX: usize = 64;
@@ -35,9 +35,9 @@ pub const RUNTIME_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// The total time allowed for sending a crash report to all peers.
 pub const CRASH_SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// If the worker exits soon after its start this many times in a row, the supervisor stops
-/// restarting it. It starts the rescue console, a web page for diagnosis and repair. Another
-/// restart would fail too, because a transient cause would have passed by then.
+/// If the worker exits soon after its start this many times in a row, the cause is unlikely to be
+/// transient. The supervisor then stops restarting the worker, and starts the rescue console, a web
+/// page for diagnosis and repair.
 pub const EXITS_BEFORE_RESCUE: u32 = 5;
 /// The timeout for the rescue console's check of all stored data.
 pub const RESCUE_EXAMINE_MAX: Duration = Duration::from_secs(900);

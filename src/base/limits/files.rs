@@ -12,10 +12,9 @@ pub const IMPORT_ROW_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 /// because a database that produces the rows may pause for minutes. That is safe, because the
 /// sender is authenticated and allowed to write.
 pub const IMPORT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many bytes of rows an import may have in flight. At this limit the import waits until the
-/// older half of those rows is written. With a higher limit, the rows would delay client writes on
-/// a slow link. They would also fill the connection to any replica that processes rows one at a
-/// time.
+/// How many bytes of rows an import may have in flight. At this limit, the import waits until the
+/// older half is written. A higher limit would let the rows delay client writes, by congesting a
+/// slow link or the connection to a replica that writes rows one at a time.
 pub const IMPORT_BYTES_IN_FLIGHT: usize = 1024 * 1024;
 
 /// The maximum size of a signed release file, about twenty times the size of a real one.

@@ -42,9 +42,9 @@ pub const LOG_ROWS_MAX: usize = 100;
 pub const TIMELINE_PAGE_MAX: usize = 500;
 /// The default number of entries in a page of the timeline.
 pub const TIMELINE_PAGE_DEFAULT: usize = 200;
-/// The timeline links an event to its cause only if they are at most this far apart. The window is
-/// long enough for the events that follow their cause last: the replacement of a Raft voter, and
-/// the first anti-entropy repair.
+/// The timeline links an event to its cause only if they are at most this far apart. This covers
+/// even the slowest consequences: the replacement of a Raft voter, and the first anti-entropy
+/// repair.
 pub const TIMELINE_CAUSE_WINDOW_MS: u64 = 5 * 60 * 1000;
 
 /// How many log lines a support bundle (a diagnostics archive) holds. They take 8 MiB as text, and

@@ -8,9 +8,8 @@ use std::time::Duration;
 pub const TASK_TEXT_BYTES_MAX: usize = 1024;
 /// The delay between a failed first attempt and the second attempt.
 pub const TASK_FIRST_RETRY_DELAY_MS: u64 = 2000;
-/// How often a node checks whether a task is due. If a task's runner (the program or node that runs
-/// it) dies, another runner must take over within two seconds after the heartbeat timeout expires.
-/// So this interval must be well below two seconds.
+/// How often a node checks whether a task is due. It must be well below two seconds, which is the
+/// time allowed for a failover after the heartbeat of a task's runner has timed out.
 pub const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest wait before a task runner polls for work again. It is short, so that a runner soon
 /// notices a task that has become due because the clock was corrected.

@@ -21,9 +21,8 @@ use crate::time;
 /// The queue counts as overloaded once its polls take more than this percentage of one thread's
 /// time.
 const BUSY_PERCENT_MAX: u64 = 85;
-/// A duration with two uses. The queue tolerates a burst of this much work beyond
-/// [`BUSY_PERCENT_MAX`] before it counts as overloaded. And a single poll that takes longer than
-/// this counts as blocked.
+/// The queue tolerates a burst of this much work beyond [`BUSY_PERCENT_MAX`] before it counts as
+/// overloaded. This is also the time after which a single poll counts as blocked.
 const BURST_NS_MAX: u64 = 10_000_000;
 
 #[cfg(test)]
@@ -74,9 +73,11 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Lets older ready tasks run before the caller continues. Normally they have already run, because
-/// the queue is first in, first out, and this function does nothing. It yields only if the queue is
-/// overloaded or not started, because tokio then schedules the tasks and runs the newest first.
+/// Lets older ready tasks run before the caller continues.
+///
+/// Normally this does nothing, because the queue runs tasks in FIFO order. It yields only if the
+/// queue is overloaded or not started. In those cases tokio schedules the tasks, and runs the
+/// newest first.
 pub async fn yield_to_ready_tasks() {
     if QUEUE
         .get()

@@ -1,8 +1,11 @@
-//! The *guard* is a process between `ringfort alone` and its command. It adopts the command's
-//! orphans. It kills all its descendants when the lease (this machine's right to run the command)
-//! ends, or when its socket to `alone` closes. So the descendants end in time even if `alone` is
-//! killed or suspended. If the guard is killed, `alone` kills the descendants. If both are killed
-//! at once, the kernel kills the command, but its descendants survive.
+//! The *guard* is a process between `ringfort alone` and its command. It ensures that the command
+//! and its descendants end with the lease, which is this machine's right to run the command. It
+//! adopts the command's orphans, so that none escapes.
+//!
+//! - When the lease ends, the guard kills its descendants, even if `alone` is suspended.
+//! - If `alone` is killed, its socket to the guard closes, and the guard kills its descendants.
+//! - If the guard is killed, `alone` kills the descendants.
+//! - If both are killed at once, the kernel kills the command, but its descendants survive.
 //!
 //! This file is `alone`'s side of the socket; [`process`] is the guard's.
 

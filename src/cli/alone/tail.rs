@@ -51,9 +51,9 @@ impl OutputTail {
         let stderr_pipe = tail.spawn_copier(stderr, alive_tx.clone())?;
 
         // If stdout is a terminal, let the command inherit it, because most programs buffer their
-        // output to a pipe. Otherwise use a pipe. If stdout and stderr are the same file, they
-        // share one pipe to keep the lines in order.
+        // output when it goes to a pipe.
         if !stdout.is_terminal() {
+            // If stdout and stderr are the same file, use one pipe to keep the lines in order.
             command.stdout(if is_same_file {
                 stderr_pipe.try_clone()?
             } else {
@@ -108,9 +108,9 @@ impl OutputTail {
         Ok(pipe)
     }
 
-    /// After the command has ended, waits until all its output is forwarded. Gives up after three
-    /// seconds in which no write is seen in progress, because an unrelated process may hold a pipe
-    /// open forever.
+    /// After the command has ended, waits until all its output is forwarded. An unrelated process
+    /// may hold a pipe open forever, so this gives up if three consecutive checks, one second
+    /// apart, find no write in progress.
     pub(super) async fn drain(&mut self) {
         let mut idle_seconds = 0;
         while idle_seconds < 3
@@ -174,7 +174,8 @@ fn write_all(destination: &mut File, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns a program's output without colour codes and other control characters.
+/// Returns a program's output, trimmed and without colour codes or control characters. Newlines and
+/// tabs within the text are kept.
 pub(crate) fn strip_control_codes(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
     let mut parts = text.split("\x1b[");

@@ -148,9 +148,9 @@ async fn run_test(
     Ok(result)
 }
 
-/// Whether a test file is written for Vitest, Jest or Node's test runner. Such files have the same
-/// suffixes as Ringfort's, but register tests by calling functions such as `describe`. The check
-/// only scans the source text. Loading such a file would fail, because it imports its runner.
+/// Whether a test file is written for Vitest, Jest or Node's test runner. Such a file has the same
+/// suffix as a Ringfort test, but calls functions such as `describe`. The source text is scanned
+/// and not loaded, because the file's import of its runner would fail.
 fn is_for_another_runner(path: &Path) -> io::Result<bool> {
     let bytes = std::fs::read(path)?;
     let code = ringfort_base::text::decode_lossy(&bytes);

@@ -1,4 +1,4 @@
-//! `ringfort restore --at` restores the state of a time from the automatic backups.
+//! `ringfort restore --at` performs a point-in-time restore from the automatic backups.
 
 use super::{RestoreArguments, json_upload, read_key_file, run_restore};
 use crate::client::Client;
@@ -64,7 +64,8 @@ pub(super) async fn restore(
         prompt::confirm("This discards all later changes of these buckets.", &names)?;
     }
 
-    // Name the moment that was shown, because a relative time has moved on since.
+    // Request the exact restore point that the user has seen. A relative time such as `10m` could
+    // select a later one by now.
     let request = RestoreToTimeRequest {
         at: plan.at,
         place: Some(plan.place),

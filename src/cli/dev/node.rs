@@ -352,9 +352,9 @@ async fn wait_until_ready(control_client: &Client, pid: Option<u32>) -> Result<(
     }
 }
 
-/// Checks that the node behind the control socket is ready, and belongs to the process group of
-/// `pid`, the process that this command started. If the group differs, another node was already
-/// running on the same data directory.
+/// Checks that the node behind the control socket is ready and has not been removed from the
+/// cluster. The node must also be in the process group of `pid`, which this command started. A
+/// different group means that another node was already running on the same data directory.
 async fn check_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {
     control_client.get_bytes("/readyz").await?;
     let status: Status = control_client.get("/v1/status").await?;

@@ -34,12 +34,12 @@ impl WebPort {
         let io_failure = |error| Failure::io(self.config_file.display(), &error);
         let config_text = std::fs::read_to_string(&self.config_file).map_err(io_failure)?;
 
-        // The preferred port is usable if it is free, or if the node already listens on it because
-        // an earlier run configured it. Assume the latter if the configuration file names the port
-        // and the node reports a URL for its pages. The node reports that URL only after it has
-        // loaded the app, so the request is retried.
+        // If an earlier run configured the preferred port, the node may already listen on it.
         let is_configured =
             config_text.contains(&format!("web_port = \"{}\"", self.preferred_port));
+        // The port is usable if it is free or this node holds it. A URL for the pages is taken as
+        // proof that the node holds it. The request is retried, because the node reports that URL
+        // only after it has loaded the app.
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred_port)).is_ok()
             || (is_configured && with_retries(|| fetch_web_url(&self.client)).await.is_ok());
         let port_setting = if is_usable {

@@ -25,7 +25,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// restart.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
-/// How many times a download may start over because the stored file was replaced.
+/// How many times a download may start over because its bytes do not match the stored file, for
+/// example after that file was replaced.
 const RESTARTS_MAX: u32 = 3;
 
 struct Download<'d> {

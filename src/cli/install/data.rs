@@ -17,8 +17,9 @@ use rustix::io::Errno;
 use crate::output;
 use ringfort_config as config;
 
-/// Creates the data directory, and stores the token for joining a cluster in it. `owner` holds the
-/// service's user id and group id, which are set on the directory and all its contents.
+/// Creates the data directory if it is missing, and stores `join_token` in it. Then gives the
+/// directory and its contents to `owner`, the service's user id and group id. A file with several
+/// hard links keeps its owner.
 pub(super) fn prepare_data_dir(
     data_dir: &Path,
     join_token: Option<&str>,

@@ -2,11 +2,12 @@
 //! signed release archive. The unit `ringfort-update.service` runs this command as root. An upgrade
 //! does not rewrite that unit file, so every future release must accept the same arguments.
 //!
-//! The archive is untrusted: the Ringfort service's unprivileged user supplies it, and can change
-//! it at any moment. So this command copies the archive to a private directory, and verifies the
-//! copy's signature. The signature is checked against the built-in public keys and the keys in the
-//! root-owned directory `KEYS`. Only a newer release is accepted. The new program is synced to disk
-//! and then installed by one rename, so a power cut leaves either the old or the new program.
+//! The archive is untrusted, because the Ringfort service's unprivileged user can change it at any
+//! moment. So the command verifies and unpacks a private copy. It accepts only a newer release,
+//! signed by a built-in key or by a key in the root-owned directory `KEYS`.
+//!
+//! The new program is synced to disk and then installed by one rename, so a power cut leaves either
+//! the old or the new program.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};

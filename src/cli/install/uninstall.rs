@@ -92,9 +92,8 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> CommandResult
         }
     };
 
-    // To listen on a port below 1024, the service needs a capability. The systemd unit that is
-    // about to be removed grants it, but the package's unit needs a drop-in file for that. So write
-    // the drop-in first, if it is needed.
+    // Binding a port below 1024 needs a capability. The unit that is about to be removed grants it,
+    // but the package's unit does so only with a drop-in file. Write that file if it is needed.
     write_changed_files(
         &package::config_files_to_write(&InstallArguments::default())?,
         &mut Vec::new(),

@@ -86,8 +86,8 @@ pub struct TagsArguments {
 }
 
 impl FieldArguments {
-    /// Returns the arguments that identify the record, and a patch (the JSON request body) that
-    /// applies `operation` to this field.
+    /// Returns the arguments that identify the record, and a JSON request body that applies
+    /// `operation` to this field.
     fn record_and_patch(&self, operation: impl std::fmt::Display) -> (&RecordArguments, Vec<u8>) {
         (
             &self.record,

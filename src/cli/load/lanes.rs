@@ -336,9 +336,9 @@ impl<'a> LoadRun<'a> {
         })
     }
 
-    /// Decides which connection the lane uses next. If the response's `ringfort-nodes` header
-    /// suggests other nodes, the lane switches as a real device would. It takes the first node with
-    /// the same transport, so that it never changes from HTTPS to plain HTTP.
+    /// Decides which connection the lane uses next. Like a real device, the lane moves to a node
+    /// that the `ringfort-nodes` response header suggests. It takes the first such node with the
+    /// same transport, so that it never downgrades from HTTPS to HTTP.
     fn next_connection(&self, response: &NodeResponse) -> NextConnection {
         let suggested_urls = response
             .header("ringfort-nodes")

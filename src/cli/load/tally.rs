@@ -1,7 +1,7 @@
-//! The statistics of a load run: request counts, and the latencies of successful requests. A
-//! request is due once its scheduled time has come. Each due request is counted as successful,
-//! failed, in flight or missed (never sent). In the output, successful requests are labelled
-//! "answered", and requests in flight are labelled "unanswered".
+//! The statistics of a load run: request counts, and the latencies of successful requests.
+//!
+//! A request is *due* once its scheduled time has come. Each due request is successful ("answered"
+//! in the output), failed, in flight ("unanswered") or never sent ("missed").
 
 use std::collections::BTreeMap;
 use std::fmt;

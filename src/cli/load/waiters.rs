@@ -89,8 +89,8 @@ impl<'a> LongPollingDevices<'a> {
         }
     }
 
-    /// Reads the device's key, and then long-polls it. Returns when the node refuses a request or
-    /// sends a `retry-after` header. That header means that the node has reached its limit of
+    /// Reads the device's key, and then long-polls it. Returns when a request fails or is refused.
+    /// A `retry-after` header counts as a refusal: the node sends it when it has too many
     /// concurrent long polls.
     async fn poll_until_refused(&self, device_number: u64, is_served: &mut bool) -> CommandResult {
         let mut connection = Box::pin(self.client.open()).await?;

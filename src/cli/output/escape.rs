@@ -24,7 +24,8 @@ pub(super) fn multiline_text(text: impl Display) -> String {
     escaped
 }
 
-/// Escapes stored bytes as [`multiline_text`] does. The bytes need not be UTF-8.
+/// Escapes stored bytes as [`multiline_text`] does. The bytes need not be UTF-8. CRLF becomes a
+/// newline.
 pub(super) fn bytes(bytes: &[u8]) -> String {
     multiline_text(text::escape_invalid_utf8(bytes).replace("\r\n", "\n"))
 }

@@ -15,7 +15,7 @@ use ringfort_base::units;
 /// The maximum nesting depth of directories. The limit also stops endless recursion through a cycle
 /// of symbolic links.
 const DEPTH_MAX: usize = 16;
-/// A larger file causes a warning. This size is half of a package's size limit.
+/// A larger file causes a warning. This is half of the size limit of a compressed package.
 const LARGE_FILE_BYTES: usize = 4 << 20;
 
 /// Why the pages cannot be packed.
@@ -90,7 +90,8 @@ impl PageCollector {
             let name = path.file_name().and_then(|name| name.to_str());
             let name = name.ok_or_else(|| PagesError::NameNotUtf8 { path: path.clone() })?;
 
-            // Skip hidden files, because files such as .env and .git must not be served.
+            // Skip hidden files such as `.env` and `.git`, which must not be served. `.well-known`
+            // is public by convention.
             if !name.starts_with('.') || name == ".well-known" {
                 self.add_path(&path, &format!("{url_path}/{name}"))?;
             }
@@ -170,12 +171,12 @@ fn has_private_jwk(json: &serde_json::Value) -> bool {
     }
 }
 
-/// Whether a file contains a private key. DER keys, JWK keys and keys from `ringfort app keygen`
-/// are recognized only if they make up the whole file.
+/// Whether a file contains a private key. A DER key or a key from `ringfort app keygen` must be the
+/// whole file. A JWK is found anywhere in a JSON file.
 ///
-/// PEM, PGP, age and PuTTY keys are recognized anywhere in the file, by their marker strings. Key
-/// material must follow the marker, because the source code of a key-parsing library contains
-/// markers too. Only a PEM marker at the end of the file's first line counts on its own.
+/// PEM, PGP, age and PuTTY keys are found anywhere in the file, by a marker string followed by key
+/// material. A marker alone is not enough, because the code of a key-parsing library contains
+/// markers too.
 fn is_private_key(content: &[u8]) -> bool {
     const MARKERS: [&str; 5] = [
         "PRIVATE KEY-----",
@@ -215,6 +216,7 @@ fn is_private_key(content: &[u8]) -> bool {
                 .is_some_and(has_key_material)
     };
 
+    // A PEM marker that ends the first line counts even without key material.
     let first_line = text.lines().next().unwrap_or_default().trim();
     first_line.ends_with("PRIVATE KEY-----")
         || is_der_key(content)

@@ -1,7 +1,8 @@
 //! `ringfort queue work NAME -- COMMAND` dequeues one job at a time and runs the command for it.
-//! Dequeuing a job gives this worker a lease: for a limited time, no other worker gets the job. The
-//! worker renews the lease while the command runs. Each lease has a receipt: an opaque string that
-//! identifies the lease in requests to the node.
+//!
+//! A dequeued job is leased to this worker: for a limited time, no other worker gets it. The worker
+//! renews the lease while the command runs. Requests to the node identify the lease by an opaque
+//! string, its *receipt*.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -102,13 +103,12 @@ enum FailureAction {
 
 impl StopSignals {
     fn listen() -> io::Result<Self> {
-        // Under `nohup`, SIGHUP is ignored and must stay ignored. So install a SIGHUP handler only
-        // if the signal is not ignored. `SigIgn` is the mask of ignored signals, and its lowest bit
-        // stands for SIGHUP.
+        // `SigIgn` is the mask of ignored signals. Its lowest bit stands for SIGHUP.
         let process_status_text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored_signals_mask = process_status_text
             .lines()
             .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        // Handle SIGHUP only if it is not ignored, so that `nohup` keeps its effect.
         let hangup_kind = match ignored_signals_mask {
             Some(mask) if mask & 1 == 0 => Some(SignalKind::hangup()),
             Some(_) | None => None,
@@ -426,9 +426,9 @@ impl Worker<'_> {
     }
 
     /// Renews the lease periodically. Returns only if a renewal is refused, or does not succeed
-    /// before the lease is about to expire. `min_lease_left` is a lower bound on the lease time
-    /// that remains at the call. It is less than the full duration if the dequeue response was
-    /// delayed.
+    /// before the lease is about to expire.
+    ///
+    /// `min_lease_left` is a lower bound on the time that the lease has left when this is called.
     async fn keep_renewing_lease(&self, receipt: &str, mut min_lease_left: Duration) -> Failure {
         let renewal_body = json!(LeaseExtension {
             receipt: receipt.to_owned(),
@@ -562,9 +562,8 @@ impl Worker<'_> {
             return Ok(None);
         }
 
-        // Only the first attempt to report also requests the next job. Retries must not request
-        // one: if the first response was lost, the node may already have leased a job to this
-        // worker.
+        // Request the next job only in the first attempt to report. If the response to that attempt
+        // is lost, the node may have leased a job already, and a retry would lease a second one.
         if next_job_request.is_some()
             && let Ok(next_job) = self
                 .report_and_dequeue(endpoint, &report_body(next_job_request))
@@ -599,12 +598,12 @@ impl Worker<'_> {
             job.start_within_ms
                 .map_or(self.lease_duration(), time_left_of)
         };
+        // The lease lasts at least until the job's start deadline, and at least `--lease` from
+        // `requested_at`. Take the later of these two bounds.
         let mut min_lease_left = time_left_to_start().max(time_left_of(self.options.lease));
 
         // Renew the lease now if it might expire soon, so that the command is not killed just after
-        // it starts. `min_lease_left` is only a lower bound, the larger of two. First, the lease
-        // lasts at least until the job's start deadline. Second, the lease began no earlier than
-        // `requested_at`.
+        // it starts.
         if !time_left_to_start().is_zero()
             && min_lease_left < (self.lease_duration() / 2).min(4 * BASE_DELAY)
         {

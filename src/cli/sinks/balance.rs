@@ -120,9 +120,7 @@ async fn report_missing_ids(
 ) -> CommandResult {
     let mut missing_ids = Vec::new();
     for hour in hours {
-        // Each id begins with its hour, so this hour's ids are adjacent in the sorted
-        // `received_ids`. Compare their count and checksum with those of the hour's delivered ids.
-        // Fetch the delivered ids from the node only on a mismatch.
+        // Each id begins with its hour, so this hour's ids are adjacent in the sorted set.
         let received_in_hour = received_ids
             .range(hour.hour.as_str()..)
             .take_while(|id| id.starts_with(&hour.hour));
@@ -133,6 +131,7 @@ async fn report_missing_ids(
                     received_checksum + entry::checksum_term(id),
                 )
             });
+        // Fetch the hour's delivered ids only if their count or checksum differs from the file's.
         if received_count != hour.delivered || received_checksum.to_string() != hour.sum {
             let missing_in_hour = fetch_missing_ids(client, sink, &hour.hour, received_ids).await?;
             let HourView {

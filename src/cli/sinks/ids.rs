@@ -40,9 +40,10 @@ impl IdFile {
     }
 
     /// Returns the ids in the file. Skips a header, its underline, and a footer in parentheses such
-    /// as `(3 rows)`. Fails on any other line that is not an id, because ignoring such a line would
-    /// hide mistakes. For example, a file with several columns would yield no ids, and
-    /// `sink balance --have` would report every event as missing.
+    /// as `(3 rows)`.
+    ///
+    /// Fails on any other line that is not an id. If such lines were skipped, a file with several
+    /// columns would yield no ids, and `sink balance --have` would report every event as missing.
     pub(super) fn ids(&self) -> Result<BTreeSet<&str>, Failure> {
         let lines = self
             .text

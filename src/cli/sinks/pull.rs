@@ -141,9 +141,9 @@ pub(super) async fn run(
 }
 
 impl Consumer<'_> {
-    /// Whether the sink has no events left. An empty batch does not prove that. The sink may still
-    /// be generating events for values that its buckets already held. Or another consumer may hold
-    /// unconfirmed events, which are delivered again if that consumer crashes.
+    /// Whether the sink has no events left. An empty batch does not prove that, because the sink
+    /// may still be generating events for existing values, or another consumer may hold unconfirmed
+    /// events. Unconfirmed events are delivered again if their consumer crashes.
     async fn is_sink_empty(&mut self) -> Result<bool, Failure> {
         let sink: SinkView = self.request_json(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();
@@ -199,7 +199,8 @@ impl Consumer<'_> {
         output::parse_body(&bytes)
     }
 
-    /// Sends a request, and retries it while the node is unreachable or busy.
+    /// Sends a request, and retries it while the node is unreachable or busy. Without `--follow`,
+    /// it retries only if the node has responded before, and for at most `RETRY_TIMEOUT`.
     async fn request(
         &mut self,
         method: Method,

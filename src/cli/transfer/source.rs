@@ -40,9 +40,11 @@ pub struct ImportFile {
 }
 
 impl ImportFile {
-    /// Opens the file. The format comes from `--format`, or else from the file's extension. If
-    /// neither gives a format, it is detected from the content. A regular file with an unknown
-    /// extension is refused, unless it is a ZIP archive (as an Excel workbook is).
+    /// Opens the file. The format comes from `--format`, else from the file's extension, else from
+    /// its content.
+    ///
+    /// Without `--format`, a regular file with an unknown extension is refused, unless it is a ZIP
+    /// archive such as an Excel workbook.
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
         let path = &arguments.file;
         let mut source = UploadSource::open(&arguments.file)?;

@@ -2,9 +2,11 @@
 //! invariants.
 //!
 //! A check asks the peers which journal positions they last saw from this node. It verifies the
-//! data journal and the control (Raft) journal against those positions. After a loss, each check
-//! also takes the next step of the recovery. The node regains its Raft vote by catching up with the
-//! leader, and copies lost data back from other nodes (a *refill*).
+//! data journal and the control (Raft) journal against those positions.
+//!
+//! After a loss, each check also takes the next recovery step. Lost data is copied back from other
+//! nodes, which is called a *refill*. After a loss in the control journal, the node votes again
+//! only once it has caught up with the Raft leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,14 +40,14 @@ const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The state of the durability task between its checks.
 pub struct DurabilityChecker {
     durability: Arc<Durability>,
-    /// A refill waits until this node has had contact with the Raft leader after this time. Until
-    /// then, the local control state (the metadata that Raft replicates) may be stale.
+    /// A refill proceeds only if this node's last contact with the Raft leader is later than this
+    /// time. Without such a contact, its copy of the cluster metadata may be stale.
     leader_contact_required_after: Instant,
     loss_reported_at: Option<Instant>,
     safe_term_requested_at: Option<Instant>,
-    /// The other Raft voters, according to a peer with a newer Raft log. A forced recovery of the
-    /// Raft group may have replaced the voters. This node cannot learn that from its own log,
-    /// because the control journal accepts no entries until it is verified.
+    /// The other Raft voters, according to a peer with a newer Raft log. They can differ from the
+    /// voters in this node's log after a forced recovery of the Raft group. This node has to ask a
+    /// peer, because its own log accepts no entries until it is verified.
     newer_voters: Option<BTreeSet<NodeId>>,
     voters_requested_at: Option<Instant>,
 }
@@ -310,8 +312,9 @@ impl DurabilityChecker {
         Ok(())
     }
 
-    /// Takes the next step of a refill. The module `handoff` pulls the partitions. The layout (the
-    /// assignment of partitions to nodes) must record the loss before any partition is merged.
+    /// Takes the next step of a refill: prepares it, reports the loss to the Raft group, or
+    /// finishes it. The module `handoff` pulls the partitions, but only after the layout records
+    /// the loss.
     async fn advance_refill(&mut self) -> Result<(), NodeError> {
         let saved_state = &self.durability.cluster.durability;
         let Some(loss) = saved_state.read(|saved| saved.loss.clone()) else {
@@ -319,11 +322,11 @@ impl DurabilityChecker {
         };
 
         if !loss.has_refill_begun {
-            // Clear the list of merged partitions, so that every partition is pulled again. Also
-            // clear the purge floors, which record the tombstone purges that this node has agreed
-            // to. The data that survived the loss may predate those purges.
+            // Forget which partitions were merged, so that all of them are pulled again.
             let clear_ring_state = |ring_state: &mut Marks| {
                 ring_state.merged_partitions.clear();
+                // A purge floor marks the last tombstone purge that this node agreed to. The data
+                // that survived the loss may predate that purge.
                 ring_state.purge_floors.clear();
             };
             *self.durability.pruned_layout_version.lock() = None;
@@ -385,9 +388,9 @@ impl DurabilityChecker {
         self.finish_refill().await
     }
 
-    /// Raises the fencing token counter of every register bucket (a set of locks). Each new lock
-    /// holder must get a higher token than all earlier holders. A partial refill may have missed
-    /// the latest token, so without the raise the bucket could issue that token again.
+    /// Raises the fencing token counter of every register, a bucket of locks. A partial refill may
+    /// have missed the latest token. Without the raise, a register could issue that token again,
+    /// although each new lock holder needs a higher one.
     async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {

@@ -40,14 +40,16 @@ pub(super) struct SourceCopies {
 }
 
 impl PartitionTransfer {
-    /// Replaces the partition's stale objects. Returns whether the pull (the transfer of the
-    /// partition) may begin. A local object is stale if it differs from every source's copy. A
-    /// stale object is replaced with the merge of those copies, or removed if no source has one.
-    /// Each replacement is a single write, so a failing source cannot leave the key missing.
+    /// Replaces the partition's stale objects, which are those that differ from every source's
+    /// copy. Each is replaced with the merge of those copies, or removed if no source has one. A
+    /// replacement is a single write, so a failing source cannot leave the key missing.
     ///
-    /// A bucket is skipped if this node does not own it, or may hold the only copy of an
-    /// acknowledged write. The whole partition is skipped if too few sources remain for a complete
-    /// refill. Skipping may let a deleted value reappear, but it loses no acknowledged value.
+    /// Skips a bucket that this node does not own, or in which it may hold the only copy of an
+    /// acknowledged write. Skips the whole partition if too few sources remain for a complete
+    /// refill. Skipping may resurrect a deleted value, but it loses no acknowledged value.
+    ///
+    /// Returns whether the transfer of the partition may begin: false after an error or
+    /// cancellation.
     pub(super) async fn replace_stale_objects(
         &self,
         sources: &MergeSources,
@@ -281,9 +283,11 @@ impl PartitionTransfer {
 }
 
 /// Drops the keys that this node does not own, provided that their owners hold every acknowledged
-/// write. A refill does not update such keys, so they may be stale: the owners may have deleted a
-/// key and purged its tombstone. If this node became an owner again, anti-entropy would resurrect
-/// the key from the stale copy.
+/// write.
+///
+/// A refill does not update such keys, and their owners may have deleted one and purged its
+/// tombstone. If this node kept that key and became an owner again, anti-entropy would resurrect
+/// it.
 pub(super) async fn drop_unowned_keys(
     handoff: &Arc<Handoff>,
     view: &View,

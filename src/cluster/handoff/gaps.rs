@@ -2,12 +2,13 @@
 //! (see `store::gaps`). The node refills a gap by copying its keys from the other owners, and
 //! serves all other keys meanwhile.
 //!
-//! A key counts as lost while a gap prevents this node from reading it. This node takes part in no
-//! quorum for a lost key, so the local copy does not change during the refill. Each lost key is
-//! copied from N-W+1 other owners (the sources), where N is the number of replicas and W the write
-//! quorum. An acknowledged write is missing from at most N-W owners, so at least one of these
-//! sources has it. The module `durability` applies the same rule to larger losses. If a bucket has
-//! no other owner, its gaps stay open until an operator accepts the loss.
+//! A key is lost while a gap prevents this node from reading it. This node takes part in no quorum
+//! for a lost key, so the local copy does not change during the refill.
+//!
+//! Each lost key is copied from N-W+1 other owners (the sources), where N is the number of replicas
+//! and W the write quorum. An acknowledged write is missing from at most N-W owners, so at least
+//! one source has it. If a bucket has no other owner, its gaps stay open until an operator accepts
+//! the loss.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -114,9 +115,9 @@ impl GapRefiller {
         Ok(unfilled_buckets)
     }
 
-    /// Prepares to refill a gap: waits for writes in flight, and switches to a new actor (the
-    /// writer id in version vectors). This prepares `all_gaps` too, so later calls for those gaps
-    /// return at once.
+    /// Waits for writes in flight, and switches to a new actor (the writer id in version vectors).
+    /// Does nothing if `gap` is already prepared. Otherwise marks `all_gaps` as prepared, because
+    /// one wait and one switch cover them all.
     async fn prepare(&mut self, gap: &Gap, all_gaps: &[Gap]) -> Result<(), NodeError> {
         if self
             .prepared_gaps
@@ -227,9 +228,9 @@ impl GapRefill<'_> {
         }
     }
 
-    /// Checks the local objects that remain in the gap's key range. `copy_keys_from` sees only the
-    /// keys that a source lists, and misses keys that exist only on this node. If a lost key's
-    /// object matches no source's copy, it is replaced or removed.
+    /// Replaces or removes each lost key's local object that matches no source's copy. This covers
+    /// the keys that exist only on this node, which `copy_keys_from` misses because no source lists
+    /// them.
     async fn replace_unlisted_objects(&self) -> Result<Option<()>, NodeError> {
         let [mut cursor, upper_bound] = self.gap.listing_bounds();
         while upper_bound.is_none() || cursor < upper_bound {

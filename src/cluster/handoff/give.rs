@@ -39,8 +39,7 @@ struct ScanRange {
 
 impl Handoff {
     /// Whether other nodes may copy a partition from this node. This node must have the partition's
-    /// data, and must have durably adopted the partition's epoch. The epoch is the version of the
-    /// layout (the assignment of partitions to nodes) in which the partition last changed.
+    /// data, and must have durably adopted the partition's current assignment to its owners.
     pub(crate) fn may_be_source(&self, view: &View, partition: PartitionId) -> bool {
         let adopted_version = self
             .cluster
@@ -50,11 +49,12 @@ impl Handoff {
             .may_be_source(self.cluster.identity.node, adopted_version)
     }
 
-    /// Whether this node may serve pages. A node that has lost data still serves what it has left,
-    /// so that other nodes can recover from incomplete copies. No requester may mistake such a copy
-    /// for a complete one, so the node first waits until the layout records the loss. That raises
-    /// the partition's epoch, and a requester that is unaware of the loss is refused for its old
-    /// epoch.
+    /// Whether this node may serve pages of `partition`.
+    ///
+    /// A node that has lost data serves what it has left, so that others can recover from
+    /// incomplete copies. It does so only once the layout records the loss, which raises the
+    /// partition's epoch (the version of its assignment). A requester that is unaware of the loss
+    /// is then refused for its old epoch, and cannot mistake the copy for a complete one.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_be_source(view, partition)

@@ -18,7 +18,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::skip_damaged;
 
-/// The retry delay after a partial delivery. An immediate retry would most likely fail again.
+/// The retry delay after a hint could not be delivered. An immediate retry would most likely fail
+/// again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The outcome of `Handoff::send_keys`, which sends objects for the receiver to merge with its
@@ -135,11 +136,11 @@ impl Handoff {
                 continue;
             }
 
-            // Read `purge_floor` and `is_durable` before the object. The floor rises with each
-            // tombstone purge, so the receiver can refuse an object that was read before a purge.
-            // If the key's last write is not durable yet, the object may lack that write, so the
-            // key does not count as delivered.
+            // Read the purge floor before the object. It rises with each tombstone purge, so the
+            // receiver can refuse an object that was read before a purge.
             let purge_floor = self.store.purge_floor(key.partition());
+            // Check durability before the read too. If the key's last write is not durable yet, the
+            // object may lack that write, so the key does not count as delivered.
             let is_durable = self.store.is_durable(key);
 
             let Ok(stored_object) = skip_damaged(self.store.read_encoded(key)) else {

@@ -179,8 +179,10 @@ impl PartitionTransfer {
     }
 
     /// Merges the partition from enough sources, then records the finished pull on disk. Ends early
-    /// when the sender of `cancel` is dropped. Returns how much of the partition this node then
-    /// has, so that a later pull can skip what is already fetched.
+    /// when the sender of `cancel` is dropped.
+    ///
+    /// Returns the `LocalCopy` that a later pull starts from. Even a finished pull returns
+    /// `Partial`, because `Complete` is only for a node that the layout lists as synced.
     async fn pull_partition(
         self,
         sources: MergeSources,
@@ -234,8 +236,8 @@ impl PartitionTransfer {
             }
         }
 
-        // Release the permit, so that other pulls can run during the two disk syncs of the save
-        // below. Pulls that finish meanwhile queue up in `unsaved_merges`, and share the next save.
+        // Release the permit, so that other pulls can run while the result is synced to disk. Pulls
+        // that finish meanwhile queue up in `unsaved_merges` and share the next save.
         drop(slot);
         let partition = self.partition;
         let highest_purged = self.handoff.store.highest_purged_timestamp(partition);

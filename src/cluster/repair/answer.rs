@@ -72,9 +72,9 @@ impl DigestPage {
 }
 
 impl Repair {
-    /// Responds with the Merkle root of each partition. `partition_epochs` holds the peer's epoch
-    /// for each partition: the layout version in which the partition's assignment last changed. A
-    /// root is `None` if this node has no root for the partition, or has a different epoch for it.
+    /// Responds with the Merkle root of each partition in `partition_epochs`. A root is `None` if
+    /// this node has none, or if its epoch (the version of the partition's assignment) differs from
+    /// the peer's.
     pub async fn handle_roots_request(
         &self,
         view: &View,
@@ -237,10 +237,9 @@ impl Repair {
                 .transpose()
         });
 
-        // The peer also sends this request to recover a key range that disk damage has destroyed.
-        // If a bucket were omitted, the peer would conclude that the bucket has no keys in that
-        // range. So include the buckets that the peer is about to own, not only those that both
-        // nodes own now.
+        // Include the buckets that the peer is about to own, not only those that both nodes own
+        // now. The peer also uses this request to recover a key range that disk damage has
+        // destroyed, and would treat an omitted bucket as having no keys there.
         let (local_node, assignment) = (self.cluster.identity.node, view.assignment(partition));
         let is_sent_to_peer = |bucket_id: &BucketId| {
             view.bucket_info(*bucket_id)

@@ -39,8 +39,7 @@ pub(super) fn alarm_finding(state: &State, gaps: &[Gap], local_node: Subject) ->
         has_other_replicas &= bucket.definition.n > 1;
         match state.parent_bucket_name(name) {
             // An internal bucket can belong to a user's bucket, its parent. Restoring the parent
-            // from a backup restores all of its internal buckets except the one that holds its
-            // change log.
+            // from a backup also restores its internal buckets, except for its change log.
             Some(parent) if is_log_bucket(bucket.id) => buckets_with_damaged_log.insert(parent),
             Some(parent) => restorable_buckets.insert(parent),
             None if is_internal_bucket(name) => internal_buckets.insert(name),

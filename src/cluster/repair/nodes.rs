@@ -31,8 +31,9 @@ pub struct NodeConvergence {
     pub id: NodeId,
     pub name: String,
     pub verdict: AgreementVerdict,
-    /// The parts of the state in which the node differs from most nodes with the same `digested`
-    /// index. Stored data is the exception: it is listed if it differs from any other owner's copy.
+    /// The parts of the node's state that disagree with other nodes. Stored data is compared with
+    /// each other owner's copy. The other parts are compared with the majority of the nodes that
+    /// have the same `digested` index.
     pub differs_in: Vec<Part>,
     /// The number of Raft log entries by which the node lags behind the most advanced node.
     #[serde(rename = "behind")]

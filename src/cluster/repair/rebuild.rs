@@ -64,10 +64,12 @@ impl MissingFilesRecovery {
         }
     }
 
-    /// Restarts this node, or returns the reason why it cannot restart yet. First, the node must be
-    /// eligible: the cluster can spare it, and its configuration is valid. `eligible_since`
-    /// remembers between calls when it became eligible. Second, each peer must pass a disk check
-    /// that began after that time.
+    /// Restarts this node, or returns why it cannot restart yet. Two conditions must hold:
+    ///
+    /// 1. The node is eligible: the cluster can spare it, and its configuration is valid.
+    /// 2. Each peer has passed a disk check that began after the node became eligible.
+    ///
+    /// `eligible_since` keeps the time when the node became eligible from one call to the next.
     async fn try_restart(
         &self,
         eligible_since: &mut Option<Instant>,

@@ -1,7 +1,7 @@
-//! Schedules the scrub (`store::partition::summaries::scrub`), which reads all stored data to find
-//! disk damage. The scrub checks all partitions in a daily pass. Two urgent jobs take priority over
-//! that pass: determining the extent of new gaps (destroyed key ranges), and rebuilding missing
-//! Merkle trees, which are part of the store's `summaries`.
+//! Schedules the scrub (`store::partition::summaries::scrub`), which reads all stored data once a
+//! day to find disk damage. Two urgent jobs take priority over the daily pass: finding the extent
+//! of new gaps (destroyed key ranges), and rebuilding missing Merkle trees. The store keeps those
+//! trees in its `summaries`.
 //!
 //! On a running node, only the scrub replaces a damaged table (a file of the LSM tree). A read or
 //! compaction that finds damage merely triggers a check of the files.
@@ -63,9 +63,9 @@ pub struct ScrubProgress {
     pub last_mismatch: Option<String>,
 }
 
-/// The state of a full check, which verifies the checksums of all files. A full check is requested
-/// when a chunk (a piece of a large value) is found damaged. It is also requested when a peer is
-/// about to recover its lost data from this node.
+/// The state of a full check, which verifies the checksums of all files. One is requested when a
+/// chunk of a large value is found damaged, or when a peer is about to recover its lost data from
+/// this node.
 #[derive(Clone, Copy, Default)]
 enum FullCheck {
     #[default]
@@ -81,7 +81,7 @@ enum FullCheck {
 struct FailedReadCheck {
     /// The number of failed reads at the end of the previous check.
     failed_read_count: u64,
-    /// The time of the previous check, if it found no damage.
+    /// The time of the previous check, if it repaired nothing.
     found_nothing_at: Option<Instant>,
 }
 
@@ -170,9 +170,8 @@ impl Scrubber {
         self.request_scrub(partition);
 
         let has_found_nothing = self.store.damage().repair_count() == repairs_before;
-        // If something was repaired but no table was salvaged (rewritten), the damage was in a
-        // chunk file. Such a file holds chunks of all partitions, and only this partition's chunks
-        // have been checked. So request a full check.
+        // If something was repaired but no table was rewritten, the damage was in a chunk file.
+        // Such a file holds chunks of all partitions, so the other partitions need a check too.
         if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged_before {
             *self.full_check.lock() = FullCheck::Requested;
         }
@@ -348,8 +347,8 @@ impl Scrubber {
         }
 
         match self.salvage(damaged_tables.clone()).await {
-            // A salvage (rewrite) opens all tables, and this one failed on a damaged table that is
-            // not in `damaged_tables`. Search all partitions for damaged tables, and try again.
+            // A salvage opens all tables, so it also fails on a damaged table that is not in
+            // `damaged_tables`. Search all partitions for damaged tables, and try again.
             Err(NodeError::Corrupt { .. }) => self.passed_checks.lock().clear(),
             salvage_result => return salvage_result,
         }

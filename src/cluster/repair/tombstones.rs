@@ -86,7 +86,7 @@ struct ExpiryPage {
     next_row: Option<DueRow>,
     /// The tombstones in `rows` that this node is willing to purge.
     tombstones: Tombstones,
-    /// The highest hybrid logical clock (HLC) timestamp in `tombstones`.
+    /// An upper bound on the hybrid logical clock (HLC) timestamps in `tombstones`.
     highest_timestamp: Option<Stamp>,
 }
 
@@ -99,9 +99,10 @@ enum PurgeResponse {
 
 impl Repair {
     /// Whether this node may start a purge now: it is the first owner, the partition is purgeable,
-    /// and all members are up. A node that has only just started purges nothing. Tombstones also
-    /// hold the operation ids that deduplicate retried writes, and such a node cannot tell yet
-    /// which ids have expired.
+    /// all members are up, and this process has not just started.
+    ///
+    /// Tombstones hold the operation ids that deduplicate retried writes. A process that has just
+    /// started cannot tell yet which of those ids have expired.
     fn may_start_purge(&self, view: &View, partition: PartitionId) -> bool {
         view.assignment(partition).current.owners.first() == Some(&self.cluster.identity.node)
             && !op_expiry_clock().has_just_started
@@ -170,9 +171,9 @@ impl Repair {
         Some(batch_len)
     }
 
-    /// Whether a partition may be purged. Its owners must not be changing, and all of them must
-    /// have its data. This node must also have durably adopted the partition's epoch: the layout
-    /// version in which its assignment last changed.
+    /// Whether a partition may be purged: its owners are not changing, and all of them have its
+    /// data. This node must also be serving, and must have durably adopted the partition's current
+    /// assignment.
     fn is_purgeable(&self, view: &View, partition: PartitionId) -> bool {
         let assignment = view.assignment(partition);
         let adopted_version = self
@@ -399,9 +400,11 @@ impl Repair {
     }
 
     /// Durably raises a partition's purge floor and its highest purged timestamp. Returns whether
-    /// that succeeded. The purge floor is a counter that rises with each purge. Every object sent
-    /// between nodes carries its sender's floor. If that floor is lower than the receiver's, the
-    /// object was read before a purge.
+    /// that succeeded.
+    ///
+    /// The purge floor is a counter that rises with each purge. Every object sent between nodes
+    /// carries its sender's floor, so the receiver can refuse an object that was read before a
+    /// purge.
     async fn persist_purge_floor(
         &self,
         partition: PartitionId,
@@ -439,9 +442,8 @@ impl Repair {
         purge_floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     ) -> Response {
-        // A node that has only just started cannot agree to any tombstone (see `may_start_purge`).
-        // It refuses the whole request instead of responding with all flags false. That saves a
-        // disk sync, and makes the peer retry sooner.
+        // A node that has just started would agree to no tombstone (see `may_start_purge`).
+        // Refusing the whole request instead saves a disk sync, and makes the peer retry sooner.
         let is_ready = self.is_purgeable(view, partition) && !op_expiry_clock().has_just_started;
         if !is_ready || tombstones.len() > BATCH_LEN_MAX || purge_floor == u64::MAX {
             return Response::Refused(RefusalReason::Unavailable);
@@ -484,9 +486,9 @@ impl Repair {
         }
     }
 
-    /// Decides for each tombstone whether this node agrees to purge it. Each input is
-    /// `(key, fingerprint, is_owned)`. Returns one flag per tombstone, and the highest timestamp
-    /// that [`Self::agrees_to_purge`] recorded. May block on disk I/O.
+    /// Decides for each `(key, fingerprint, is_owned)` whether this node agrees to purge that
+    /// tombstone. Returns one flag per tombstone, and the highest timestamp of the local tombstones
+    /// that passed [`Self::agrees_to_purge`]. May block on disk I/O.
     fn check_tombstones(
         &self,
         partition: PartitionId,

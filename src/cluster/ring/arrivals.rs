@@ -1,10 +1,9 @@
 //! Counts the partition copies that still have to be transferred during rebalancing, for the
 //! console and the command line.
 //!
-//! This differs from the number of partitions in transition (changing owners). A transition ends as
-//! soon as a read quorum has the data, so copies can still be missing afterwards. Conversely, a
-//! partition can be in transition with no copy missing: its new owners already have copies, and
-//! only need to merge them.
+//! This count differs from the number of partitions that are changing owners. A change of owners
+//! ends as soon as a read quorum has the data, so copies can still be missing afterwards.
+//! Conversely, no copy is missing during a change whose new owners all have one already.
 
 use super::{ListView, RingView, is_counted_owner};
 use ringfort_base::id::NodeId;
@@ -23,7 +22,8 @@ impl RingView {
             .count()
     }
 
-    /// The number of partitions whose data at least one owner still has to receive.
+    /// The number of partitions whose data at least one owner still has to receive. If there are
+    /// none, the number of partitions that are changing owners.
     pub fn moving_partition_count(&self) -> usize {
         match self.partitions_missing_a_copy() {
             0 => self.phases.dual_write + self.phases.read_next,
@@ -31,9 +31,8 @@ impl RingView {
         }
     }
 
-    /// The number of partitions whose data is missing on one of their first three owners. This
-    /// assumes the default of three replicas, so a bucket with another replica count may still be
-    /// moving data when the result is 0. Callers then count transfers or partitions in transition.
+    /// The number of partitions whose data is missing on one of their first three owners. Three is
+    /// only the default replica count, so other buckets may still be moving data when this is 0.
     fn partitions_missing_a_copy(&self) -> usize {
         let partitions = self.partitions.iter();
         partitions

@@ -79,9 +79,9 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
         }
     }
 
-    // The API accepts a header name only together with a secret. If no secret was entered, omit a
-    // name that is unchanged or the default (`Authorization`). Any other name is passed on, so that
-    // the API reports the missing secret.
+    // The API accepts a header name only together with a secret. Without a secret, omit a name that
+    // is unchanged or is the default. Pass on any other name, so that the API reports the missing
+    // secret.
     let header = header.filter(|header| {
         secret.is_some() || !(has_same_header || header.eq_ignore_ascii_case("authorization"))
     });

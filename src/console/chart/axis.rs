@@ -8,8 +8,8 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// The possible intervals between time ticks. Each entry has a time unit in milliseconds, and the
-/// allowed multiples of that unit. Each interval divides the next larger unit evenly.
+/// The possible intervals between time ticks: a time unit in milliseconds, and its allowed
+/// multiples. Each interval divides the next larger unit evenly.
 const TICK_INTERVALS: [(u64, &[u64]); 3] = [
     (1000, &[1, 2, 5, 10, 15, 30]),
     (MINUTE_MS, &[1, 2, 3, 5, 10, 15, 30]),

@@ -1,5 +1,5 @@
-//! A search in a bucket's values has up to three conditions. This module handles the optional
-//! second and third. Only the first condition can use an index; the other two filter its matches.
+//! The optional second and third conditions of a search in a bucket's values. They only filter the
+//! matches of the first condition, which alone can use an index.
 
 use std::cmp::Ordering;
 
@@ -140,8 +140,9 @@ impl Condition {
         })
     }
 
-    /// Compares a stored value with the condition's text. If the text is a number, the comparison
-    /// is numeric, and a stored value that is not a number gives `None`.
+    /// Compares a stored value with the condition's text, numerically if that text is a number.
+    /// Returns `None` if the two are not comparable: a non-number with a number, or JSON `null`
+    /// with any text but "null".
     fn compare(&self, json: &str) -> Option<Ordering> {
         let stored_text =
             serde_json::from_str::<String>(json).unwrap_or_else(|_not_a_string| json.to_owned());

@@ -81,7 +81,7 @@ pub struct Editor {
 }
 
 /// Formats a remaining time to live, such as `90m` or `14d`. Uses the largest unit in which the
-/// number is at least 10.
+/// number is at least 10, or else seconds.
 fn format_ttl(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let largest_unit = units.into_iter().find(|(unit_s, _)| seconds >= 10 * unit_s);
@@ -192,9 +192,11 @@ impl Editor {
         }
     }
 
-    /// Returns the write that the form requests and its time to live, or `None` if the user changed
-    /// nothing. A form cannot show every value and expiry time exactly. So if the user changed only
-    /// the content or only the expiry, the other is taken from the stored value.
+    /// Returns the write that the form requests and its time to live, or `None` if no write is
+    /// needed.
+    ///
+    /// If the user changed only the content or only the expiry, the other is taken from the stored
+    /// value, because the form may not show it exactly.
     fn write_if_changed(
         &self,
         target: &EditedKey,
@@ -608,9 +610,9 @@ impl EditedKey {
         page::redirect_with_success(&self.url(), message_key)
     }
 
-    /// Shows `problem` beside the key's current values. The user has then seen those values, so the
-    /// editor's `base` becomes the current version, and saving again overwrites them. If the key
-    /// cannot be read, shows `problem` without the values.
+    /// Shows `problem` beside the key's current values, or without them if the key cannot be read.
+    /// If the values are shown, the editor's `base` becomes their version, so that saving again
+    /// overwrites them.
     async fn show_refusal(
         &self,
         node: &Node,

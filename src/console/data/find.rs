@@ -127,8 +127,8 @@ pub enum Method {
 /// A search for a text that the user has typed, or has copied from a table cell.
 pub struct TextSearch {
     phrase: Phrase,
-    /// Whether the text resembles JSON syntax or an escape sequence, as table cells display them:
-    /// `19.90`, `["a"]`, `null` or `a\nb`.
+    /// Whether the text looks like raw JSON or contains an escape sequence, as text copied from a
+    /// table cell may: `19.90`, `["a"]`, `null` or `a\nb`.
     has_json_syntax: bool,
 }
 
@@ -286,9 +286,9 @@ impl ValueSearch<'_> {
             .all(|condition| condition.is_met_by(object))
     }
 
-    /// Filters the index matches by `self.conditions`. Fetches more matches until the page is three
-    /// quarters full, or reaches its size or time limit. Each query asks only for the number of
-    /// rows still missing, so filling the page completely would take many small queries.
+    /// Filters the index matches by `self.conditions`, and fetches more until the page is three
+    /// quarters full or reaches its size or time limit. Filling it completely would take many small
+    /// queries, because each query asks only for the rows still missing.
     async fn filter_index_matches(
         &self,
         node: &Node,

@@ -26,7 +26,8 @@ use ringfort_proto::kv::pointer;
 /// The maximum size of the table's HTML. It has room for 100 keys of UUID length, and keeps the
 /// page and its assets within 150 KiB.
 const TABLE_BYTES_MAX: usize = 64 * 1024;
-/// The limit on the HTML size of one drop-down list of columns in the search form.
+/// The limit on the HTML size of one drop-down list of columns in the search form. The columns of
+/// the current search are listed even if they exceed it.
 const CHOICES_BYTES_MAX: usize = 5 * 1024;
 /// The size of the markup around one option in a drop-down list of columns.
 const CHOICE_MARKUP_BYTES: usize = 29;
@@ -63,7 +64,7 @@ struct KeysPage {
     paging_parameters: String,
     /// Whether the check boxes of all rows are initially checked.
     is_all_selected: bool,
-    /// The number of keys and bytes in the whole bucket, as of a few seconds ago.
+    /// The estimated number of keys and bytes in the whole bucket, from cached statistics.
     size: BucketSize,
     /// Whether to suggest creating an API token: none exists yet, and the user may create one.
     suggests_token: bool,
@@ -253,8 +254,8 @@ fn column_choices(
     column_choices
 }
 
-/// Returns the search as a query string. The string records whether the search used a scan or an
-/// index. Later pages must use the same method, because an index cursor is not valid for a scan.
+/// Returns the search as a query string, including whether it used a scan or an index. Later pages
+/// must use the same method, because an index cursor is not valid for a scan.
 fn search_query(options: &ListOptions<'_>, listing: &Listing) -> String {
     let method_parameters = match &listing.search {
         Some(search) => {

@@ -52,8 +52,8 @@ pub struct Listing {
     /// The total key count as text, such as `at least 10,000 keys`. To keep paging fast, it is
     /// empty on later pages, except in a newest-first listing.
     pub total: String,
-    /// The number of keys that a newest-first listing has examined. `None` if it examined all keys,
-    /// or if the listing is in key order.
+    /// The number of keys examined, if a newest-first listing stopped before it had examined all
+    /// keys. Otherwise `None`.
     pub newest_of: Option<u64>,
     pub search: Option<Search>,
 }
@@ -205,9 +205,8 @@ impl ListOptions<'_> {
             {
                 return Ok(self.format_total(scope, &KeyScan::default()));
             }
-            // The bucket seems small, but its estimated key count may be far too low. For example,
-            // the estimate is 0 just after a restart. Counting a large bucket would delay the page,
-            // so stop at twice the estimate.
+            // Stop counting at twice the estimate. The estimate can be far too low (it is 0 just
+            // after a restart), and counting an unexpectedly large bucket would delay the page.
             KeyScope::Prefix([]) => KeyScanBudget {
                 keys_max: KeyScanBudget::FOR_COUNTING
                     .keys_max
@@ -251,9 +250,8 @@ impl ListOptions<'_> {
             .await?;
         let table = self.build_table(entries, searched_column);
 
-        // The next page starts after the last row. Take that row's write time from the key scan,
-        // which determined the order. The row itself may show a later time, if the key was
-        // rewritten between the scan and the read of its value.
+        // Build the next page's cursor from the key scan, whose write times determined the order.
+        // The last row may show a later time, if its key was rewritten after the scan.
         let last_listed_key = if table.rows.len() < scan.newest_keys.len() {
             scan.newest_keys.get(table.rows.len().saturating_sub(1))
         } else {

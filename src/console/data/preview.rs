@@ -21,7 +21,7 @@ const HEX_LINE_BYTES: usize = 16;
 pub enum PreviewMode {
     /// Chooses a format based on the value's content type and bytes.
     Formatted,
-    /// Shows text as it was stored, and anything else as a hex dump.
+    /// Shows text without formatting it as JSON, and anything else as a hex dump.
     Text,
     /// Shows a hex dump.
     Hex,
@@ -426,7 +426,7 @@ mod tests {
                 .unwrap()
                 .contains("line 1 column 5")
         );
-        // JSON that is nested too deeply is shown as text, without a stack overflow.
+        // Deeply nested, unclosed arrays are shown as text, without a stack overflow.
         assert_eq!(
             label_and_text("application/json", "[".repeat(100_000).as_bytes()).0,
             "Text"

@@ -1,6 +1,7 @@
-//! The page of a queue bucket. It shows the job counts, a form for a new job, and one of three
-//! lists: waiting jobs, dead jobs, or the jobs of one group. A dead job is no longer retried. A
-//! group is a set of jobs that run in order.
+//! The page of a queue bucket. It shows the job counts, a form for a new job, and a list of jobs
+//! selected by `ListKind`.
+//!
+//! A *dead* job is one that is no longer retried. A *group* is a set of jobs that run in order.
 
 use std::collections::BTreeSet;
 
@@ -38,8 +39,8 @@ pub const CHANGE_JOBS_PATH: &str = "/data/{bucket}/jobs";
 /// plus the form's other fields.
 pub const FORM_BYTES_MAX: usize = 8 * JOB_BYTES_MAX;
 
-/// The target number of jobs per page. The listing's limit counts groups, not jobs. If a listing
-/// has more jobs than this, it is requested again with fewer groups.
+/// The target number of jobs per page. A listing's limit counts groups, not jobs, so a listing with
+/// too many jobs is requested again with fewer groups.
 const PAGE_JOBS_TARGET: usize = 40;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -143,8 +144,7 @@ pub async fn show(
 
     let url = data::bucket_url(&bucket);
     let list_url = format!("{url}?show={}", list_kind.name());
-    // A live page refreshes itself. A search reads the whole queue, which is too costly to repeat
-    // on every refresh.
+    // A search for groups reads the whole queue, so its result page does not refresh itself.
     let mut page = if searches_groups {
         Page::new(node, context, Section::App, &bucket)
     } else {
@@ -153,9 +153,8 @@ pub async fn show(
     if list_kind == ListKind::Group && query.text("find")?.is_some() {
         page.current_url = format!("{url}?group={}", show::escaped(group));
     }
-    // Add the shown list to the URL that live refreshes use. Without `show`, the page lists the
-    // dead jobs if there are any, and the waiting jobs if not. A refresh could then switch lists
-    // just as the user is about to click a button.
+    // Add `show` to the URL that live refreshes use. Without it, the list depends on whether there
+    // are dead jobs, so a refresh could switch lists just as the user clicks a button.
     if list_kind != ListKind::Group && query.text("show")?.is_none() {
         page.current_url = format!("{list_url}&{}", uri.query().unwrap_or_default())
             .trim_end_matches('&')

@@ -1,6 +1,5 @@
-//! `/data/{bucket}/fields`: edits a record, which is the value of a key in a map bucket. Such a
-//! bucket merges concurrent writes field by field. The page writes one field at a time, so that
-//! concurrent changes to other fields are not overwritten.
+//! `/data/{bucket}/fields`: edits a record, which is a value in a map bucket. The page writes one
+//! field at a time, so that concurrent changes to other fields are not overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::ParseIntError;

@@ -1,7 +1,8 @@
-//! The two pages of a register bucket. A register is a set of locks, each identified by an id. Only
-//! a lock's holder may save state under that id. If a former holder tries to save, its data is kept
-//! separately as a *refused state*. One page lists the ids with their holders. The other compares
-//! one id's current state with its refused states.
+//! The two pages of a register bucket: the list of ids with their holders, and the page of one id,
+//! which compares its current state with its refused states.
+//!
+//! A register is a set of locks, each named by an id. Only a lock's holder may save state under
+//! that id. A save by a former holder is kept separately, as a *refused state*.
 
 use askama::Template;
 use axum::extract::State;

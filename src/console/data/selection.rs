@@ -155,8 +155,8 @@ impl SelectionPage {
         let missing_count = read_results.iter().filter(|entry| entry.is_none()).count() as u64;
         let (entries, keys_with_tags): (Vec<_>, Vec<_>) =
             read_results.into_iter().flatten().unzip();
-        // The table has no size limit, because the user must see every key before it is deleted.
-        // The table stays small, because all these keys come from one page.
+        // Do not limit the table's size: the user must see every key before it is deleted, and at
+        // most one page of keys can be selected.
         let table = Table::of(bucket, &entries, None, usize::MAX);
         page::render(&Self {
             table,

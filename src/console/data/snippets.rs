@@ -1,10 +1,7 @@
 //! Generates the client code snippets for a key's page. These small programs read and write the
 //! key, and run without editing.
 //!
-//! The bucket and the key are percent-encoded, so they need no escaping in any language. The
-//! programs read the API token from the environment, so that it is never stored in a file. A very
-//! long key URL is read from the environment too, so that the page need not repeat it in every
-//! program.
+//! The programs read the API token from the environment, so that it is never stored in a file.
 
 use crate::data;
 
@@ -17,7 +14,7 @@ const PLACEHOLDER_HOST: &str = "127.0.0.1:7480";
 const PLACEHOLDER_PATH: &str = "/v1/kv/bucket/key";
 
 /// The maximum length of a URL that is embedded in the programs. They read a longer URL from the
-/// environment variable `KEY_URL`.
+/// environment variable `KEY_URL`, so that the page need not repeat it in every program.
 const URL_BYTES_MAX: usize = 512;
 
 /// The example programs for one key.
@@ -40,7 +37,8 @@ pub struct Snippet {
     pub write: String,
 }
 
-/// The URL of a key in the API.
+/// The URL of a key in the API. The bucket and the key are percent-encoded, so they need no
+/// escaping in any programming language.
 struct KeyUrl {
     origin: String,
     path: String,

@@ -45,8 +45,8 @@ impl KeyScanBudget {
 /// The keys that a scan covers.
 #[derive(Clone, Copy)]
 pub enum KeyScope<'a> {
-    /// The keys with a prefix. They are read in descending order, so that the newest come first if
-    /// the keys end in a timestamp or a serial number.
+    /// The keys with a prefix. They are read in descending order, so that a scan that stops early
+    /// still finds the newest keys if the keys end in a timestamp or a serial number.
     Prefix(&'a [u8]),
     /// The keys whose values match a search.
     Matches(&'a ValueSearch<'a>),
@@ -146,8 +146,9 @@ impl KeyScan {
         }
     }
 
-    /// Reads the values of the newest keys. A key that was deleted after the scan gets an entry
-    /// with empty cells.
+    /// Reads the values of up to `limit` of the newest keys, and stops once their total size
+    /// reaches `PAGE_VALUE_BYTES_MAX`. A key that was deleted after the scan gets an entry with
+    /// empty cells.
     pub async fn read_entries(
         &self,
         node: &Node,

@@ -258,8 +258,9 @@ impl TableEntry {
     }
 }
 
-/// Returns the columns of `entries` in order of first appearance. Also returns whether columns were
-/// omitted because of [`COLUMNS_MAX`]. `searched_column` is never omitted.
+/// Returns the columns of `entries`, and whether some were omitted because of [`COLUMNS_MAX`].
+/// `searched_column` is never omitted. The column for whole values comes first, then the others in
+/// order of first appearance.
 pub fn columns(entries: &[TableEntry], searched_column: Option<&Column>) -> (Vec<Column>, bool) {
     let mut position_and_count = BTreeMap::<&[String], (usize, usize)>::new();
     for (position, (path, _)) in entries.iter().flat_map(|entry| &entry.fields).enumerate() {

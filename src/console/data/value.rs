@@ -319,9 +319,8 @@ impl KeyPage {
     }
 }
 
-/// Returns the user who wrote the key's latest value, if it was written in the console. The audit
-/// log records a console edit shortly after the write, so the audit record is matched to the value
-/// by time.
+/// Returns the user who wrote the key's latest value, if it was written in the console. The key's
+/// last console edit in the audit log counts as that write if their timestamps are close.
 fn edited_by(node: &Node, bucket: &str, key: &Key, live_siblings: &[&Sibling]) -> Option<String> {
     let written_ms = live_siblings
         .iter()
@@ -490,7 +489,8 @@ fn set_safe_headers(headers: &mut HeaderMap, image_media_type: Option<&'static s
     }
 }
 
-/// Returns a download name that every file system accepts, and that has no misleading characters.
+/// Returns a file name for a download. It has only ASCII letters, digits, `-`, `_` and `.`, and
+/// does not start with a dot.
 fn file_name(key: &[u8]) -> String {
     let is_safe = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     let characters = key.iter().take(FILE_NAME_CHARS_MAX).map(|byte| {

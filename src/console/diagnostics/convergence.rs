@@ -1,6 +1,8 @@
-//! `/convergence`: shows whether all copies of the data are equal. For differing copies, it shows
-//! how long they have differed and when they will be repaired. The page covers the whole cluster,
-//! whichever machine serves it.
+//! `/convergence`: shows whether all copies of the data are equal, and if not, how long they have
+//! differed and when they will be repaired.
+//!
+//! The headline and the list of machines cover the whole cluster. The list of partitions covers
+//! only those that the local machine owns.
 
 use std::collections::BTreeMap;
 

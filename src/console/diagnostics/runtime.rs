@@ -4,9 +4,8 @@
 //! restarts.
 //!
 //! `/members/{id}/inside` shows the process's resource use, the active configuration, and the state
-//! of the machine's *black box*. Like a flight recorder, the black box holds the recent log and
-//! metrics. Peers store copies of it. If the machine is down, the page uses those copies to show
-//! the machine's last minutes.
+//! of the machine's *black box*, which holds its recent log and metrics. Peers store copies of the
+//! black box, so the page can show the last minutes of a machine that is down.
 
 use std::sync::Arc;
 

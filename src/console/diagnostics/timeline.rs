@@ -306,9 +306,10 @@ pub fn entry_prose(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
-/// Returns the first entry's text from a search text that may have been copied from a table cell. A
-/// cell can show two entries: an event and, after "Because:", its cause. A search for the whole
-/// cell would match neither entry.
+/// Cuts a search text that was copied from a table cell down to the cell's first entry.
+///
+/// A cell can hold two entries, as in "EVENT Because: CAUSE". Entries are searched one at a time,
+/// so the whole cell would match neither.
 fn first_entry_text(cell_text: &str) -> &str {
     let mut entry_texts = cell_text.split("Because:");
     entry_texts

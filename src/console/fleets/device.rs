@@ -1,10 +1,10 @@
 //! `/fleets/{name}/device`: one device with its presence (online status), latest values, jobs and
 //! app objects.
 //!
-//! A fleet has access patterns such as `readings/{id}/`. Each pattern grants this device a set of
-//! keys, such as `readings/d7/`. Each such set is one part of the page (an entry of
-//! `device.parts`). If a part cannot be read, only that part shows an error, so an admin can still
-//! block the device.
+//! The page has one *part* for each set of keys that the fleet's access patterns grant to this
+//! device. For example, the pattern `readings/{id}/` gives device `d7` the part `readings/d7/`.
+//!
+//! A part that cannot be read does not fail the page, so that an admin can still block the device.
 
 use askama::Template;
 use axum::extract::State;

@@ -48,9 +48,9 @@ pub struct Sighting {
     pub standing: Standing,
     /// When the presence id came online. For a departed id, when it went offline.
     pub at: String,
-    /// The time to live of the presence record. A record expires unless a report renews it, so the
-    /// last report is at most this old. The page shows this bound instead of the report's exact
-    /// age, which only the machine that holds the record knows.
+    /// The time to live of the presence record, or empty for a departed id. The page shows it as an
+    /// upper bound on the age of the last report, because only the machine that holds the record
+    /// knows the exact age.
     pub ttl: String,
 }
 

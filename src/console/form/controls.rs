@@ -131,9 +131,10 @@ impl PageForm {
         })
     }
 
-    /// Whether the form has more than half of the submitted fields. Some fields may be missing,
-    /// because the page may have changed since the user opened it. For example, the check box that
-    /// removes a stored secret is shown only while a secret is stored.
+    /// Whether the form has controls for more than half of the submitted fields.
+    ///
+    /// It need not have all of them, because the page may have changed since the user opened it.
+    /// For example, the check box that removes a secret disappears once no secret is stored.
     fn has_most_fields_of(&self, submitted: &Form) -> bool {
         let submitted_names: BTreeSet<_> = submitted
             .names()
@@ -147,8 +148,9 @@ impl PageForm {
         missing_count == 0 || 2 * missing_count < submitted_names.len()
     }
 
-    /// Scores how well the form matches a submission. Each submitted control adds 1. A control that
-    /// was not submitted subtracts 1, but only if browsers always submit that kind of control.
+    /// Scores how well the form matches a submission. Each submitted control adds 1. Each missing
+    /// text input, text area, select or fixed hidden field subtracts 1, because a browser would
+    /// have submitted it.
     fn match_score(&self, submitted: &Form) -> i32 {
         let control_score = |control: &Control| match control.kind {
             _ if submitted.has(&control.name) => 1,

@@ -1,8 +1,8 @@
 //! Serializes the submissions of each form with a lock, and detects duplicate submissions.
 //!
-//! The locks cover only this machine. Across machines, the Raft group orders the edits of the
-//! cluster's metadata. Data without conditional writes, such as a value in a last-write-wins
-//! bucket, is protected against concurrent edits only by these locks.
+//! The locks are local to this machine. Edits of the cluster's metadata are also ordered across
+//! machines, by Raft. Data without conditional writes, such as a value in a last-write-wins bucket,
+//! has no protection against a concurrent edit on another machine.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -21,10 +21,11 @@ pub struct EditLocks([Mutex<LastEdit>; LOCK_COUNT]);
 #[derive(Default)]
 pub struct LastEdit(Option<(EditId, HeaderValue)>);
 
-/// Identifies an edit (a form submission), to detect duplicates. It is a hash of the user, the
-/// action URL, the fields, and the audit log's latest sequence number. That number grows with every
-/// audited change. Identical submissions therefore count as duplicates only if no other audited
-/// change happened between them.
+/// Identifies a form submission, to detect duplicates. It is a hash of the user, the action URL,
+/// the fields, and the audit log's latest sequence number.
+///
+/// Because of the sequence number, an identical submission is not a duplicate once another audited
+/// change has happened.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct EditId(u64);
 

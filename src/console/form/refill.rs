@@ -97,9 +97,8 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
                 );
             }
             (_, None) | (ControlKind::File | ControlKind::Hidden | ControlKind::Button, _) => {}
-            // After a conflict, leave the current version in the hidden field, instead of restoring
-            // the outdated version that was submitted. The user has now seen the conflict, so the
-            // next submission may overwrite the other change.
+            // After a conflict, keep the freshly rendered version. The user has now seen the
+            // conflict, so the next submission may overwrite the other change.
             (ControlKind::Version, _) if is_conflict => {}
             (ControlKind::Secret, Some("")) => {}
             (ControlKind::Secret, Some(_)) => clear_secret(&mut document[*id], name, problem),
@@ -146,9 +145,9 @@ fn is_url_with_password(submitted_value: &str) -> bool {
 
 /// Empties a control that held a secret.
 fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
-    // If another field caused the refusal, mark this control as `required`, so that the user
-    // remembers to enter the secret again. Otherwise the secret itself may be the cause, and the
-    // user must be able to leave it empty.
+    // Mark the control as `required`, so that the user remembers to enter the secret again. Do so
+    // only if another field caused the refusal: if the secret may be the cause, the user must be
+    // able to leave it empty.
     let is_other_field_at_fault = problem.field.as_deref().is_some_and(|field| field != name);
     if is_other_field_at_fault {
         control.toggle_attr("required", true);
@@ -158,9 +157,11 @@ fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
     control.set_attr("placeholder", "Enter it again");
 }
 
-/// Finds the control that caused the problem. This is normally the visible field that the problem
-/// names. If there is no such field and the problem reports invalid input, falls back to the form's
-/// only visible control. If the form has several, falls back to its last file input.
+/// Finds the visible control that caused the problem. In order of preference, this is:
+///
+/// - the control that the problem names
+/// - for invalid input, the form's only visible control
+/// - for invalid input, the form's last file input
 fn offending_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
     let visible_controls: Vec<_> = form
         .controls

@@ -1,7 +1,7 @@
-//! Delivers the result page of a `POST`, such as the page that shows a new token's secret. The
-//! result page is stored, and the browser is redirected to a URL that serves it only once
-//! (Post/Redirect/Get). A reload then shows the page that contained the form, and does not repeat
-//! the action.
+//! Delivers the result page of a `POST`, such as the page that shows a new token's secret.
+//!
+//! The page is stored, and the browser is redirected to a URL that serves it once
+//! (Post/Redirect/Get). A reload does not repeat the action, but returns to the form's page.
 
 use axum::http::{StatusCode, Uri};
 use axum::response::{Html, IntoResponse};

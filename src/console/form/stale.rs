@@ -2,13 +2,11 @@
 //! shown. Submitting such a form would undo that change.
 //!
 //! A form with the HTML attribute `data-edit` gets a hidden field that lists a digest of each
-//! displayed value. On submission, the form's page is rendered again, and the digests are
-//! recomputed. A digest that is missing from the submitted list shows that the stored value has
-//! changed.
+//! displayed value. On submission, the form's page is rendered again. If a value's digest is then
+//! not in the submitted list, the stored value has changed.
 //!
-//! Another change can still arrive between this check and the write. To detect that conflict, edits
-//! of the cluster's metadata are conditional writes, which the Raft group checks: see
-//! `Caller::based_on`.
+//! Another change can still arrive between this check and the write. Edits of the cluster's
+//! metadata detect that with a conditional write; see `Caller::based_on`.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -42,9 +40,8 @@ pub fn shown_digests(document: &Document<'_>, form: &PageForm) -> String {
     field_digests.join(".")
 }
 
-/// Renders a hidden field that holds a version `tag`. [`check`] treats this field like a visible
-/// one, and reports a conflict if the tag changes. `tag` must be hexadecimal, because it is not
-/// escaped.
+/// Renders a hidden field that holds a version `tag`, so that [`check`] reports a conflict if the
+/// tag changes. `tag` must be hexadecimal, because it is not escaped.
 pub fn version_field(name: &str, tag: &str) -> Safe<String> {
     Safe(format!(
         r#"<input type="hidden" name="{name}" value="{tag}" data-version>"#

@@ -10,8 +10,8 @@ use ringfort_proto::diagnostics::search::Level;
 use super::LOGS_PATH;
 use crate::filter_form::FilterForm;
 
-/// The maximum number of bars; more would be too narrow on a phone. For a longer period, each bar
-/// covers more time.
+/// The maximum number of bars per period; more would be too narrow on a phone. Aligning the bars to
+/// round times can add one more.
 const BARS_MAX: u64 = 60;
 /// The minimum width of the plot in bars, so that even a period of a few seconds has room for
 /// labels.

@@ -1,10 +1,13 @@
-//! Draws the ring (the assignment of partitions to machines) as 256 partitions around a circle.
-//! Three concentric bands show each partition's first three owners. A fourth band, outside these
-//! three, marks the partitions that need attention. Each machine has its own colour, and is hatched
-//! while it is down. Partitions with the same owners are drawn side by side, because ordering them
-//! by id would break each colour into thin stripes.
+//! Draws the assignment of partitions to machines as 256 partitions around a circle.
 //!
-//! All of a machine's arcs in one band are drawn as a single dashed SVG circle. The circle's
+//! Three concentric bands show each partition's first three owners. Each machine has its own
+//! colour, and is hatched while it is down. A fourth, outer band marks the partitions that are
+//! moving, under-replicated or unavailable.
+//!
+//! Partitions are ordered by their owners. Ordering them by id would break each colour into thin
+//! stripes.
+//!
+//! The arcs of one style in one band are drawn as a single dashed SVG circle. The circle's
 //! `pathLength` is 256, so one unit of dash length is one partition.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,9 +136,8 @@ pub fn draw(
     }
 }
 
-/// Returns the owners to draw as `(id, is_incoming)` pairs, sorted by id. An incoming owner is
-/// still receiving the partition. Incoming owners are included only if the current owners do not
-/// fill all bands.
+/// Returns the owners to draw as `(id, is_incoming)` pairs, sorted by id. Incoming owners, which
+/// are still receiving the partition, get only the bands that the current owners leave free.
 fn drawn_owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
     let current_owners = &partition.current.owners;
     let incoming_owners = partition
@@ -181,7 +183,8 @@ fn status_arcs(partitions: &[&PartitionView]) -> Vec<Arc> {
         .collect()
 }
 
-/// Returns a partition's worst health across strictly and weakly consistent buckets.
+/// Returns the worse of a partition's two health states: the one for strict buckets, whose reads
+/// see every acknowledged write, and the one for weak buckets.
 pub fn worst_health(partition: &PartitionView) -> Health {
     let has_health = |health| [&partition.strict, &partition.weak].contains(&&Some(health));
     if has_health(ReplicaHealth::Lost) {
@@ -234,10 +237,11 @@ fn start_degrees(position: usize) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Builds a `stroke-dasharray` with one dash for each run of consecutive positions. The result
-/// alternates dash and gap lengths. It always ends with a gap, because SVG would repeat a list of
-/// odd length with dashes and gaps swapped. The lengths add up to 256, so the pattern covers the
-/// circle exactly once. `positions` must be sorted.
+/// Builds a `stroke-dasharray` with one dash for each run of consecutive `positions`, which must be
+/// sorted. The dash and gap lengths add up to 256, so they cover the circle exactly once.
+///
+/// The list always ends with a gap, because SVG would repeat a list of odd length with dashes and
+/// gaps swapped.
 fn dash_array(positions: &[usize]) -> String {
     let mut text = String::new();
     let mut previous_end = 0;

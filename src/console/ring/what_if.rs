@@ -1,6 +1,7 @@
 //! The *What if…* panel of the ring page. It simulates adding a machine, losing a machine, or
-//! changing a machine's weight (its relative share of the partitions). The simulation does not
-//! change the cluster. The scenario is encoded in the URL, so that users can share it as a link.
+//! changing a machine's weight (its relative share of the partitions).
+//!
+//! The scenario is encoded in the URL, so that users can share it as a link.
 
 use crate::show;
 use ringfort_base::id::NodeId;

@@ -18,8 +18,8 @@ const ENTRIES_PER_PAGE: usize = 50;
 #[template(path = "settings/audit.html")]
 struct AuditPage {
     page: Page,
-    /// The hash chain to show. The audit log has three separate chains: all changes, access control
-    /// changes only, and sign-in sessions.
+    /// Which of the audit log's hash chains to show: all changes, access control changes, or
+    /// sign-in sessions.
     chain: AuditChain,
     entries: Vec<AuditEntryView>,
     /// Whether the hash chain of the entries is intact.

@@ -381,8 +381,9 @@ const SETTING_LABELS: [(&str, &str, &str); 58] = [
     ),
 ];
 
-/// Returns the label and the hint of a setting. If only the machine's owner may change the setting,
-/// on the command line, the hint is just the value's syntax, such as `HOST:PORT`.
+/// Returns the label and the hint of a setting, or empty strings for an unknown key. For a setting
+/// that can be changed only on the command line, the hint is the value's syntax, such as
+/// `HOST:PORT`.
 pub fn field(key: &str) -> (&'static str, &'static str) {
     SETTING_LABELS
         .iter()

@@ -1,5 +1,5 @@
-//! `/settings/backups/to-time`: finds the saved moment for a time, shows what restoring it would
-//! replace, and starts that restore.
+//! `/settings/backups/to-time`: point-in-time restore. Finds the restore point for a given time,
+//! shows what the restore would replace, and starts it.
 
 use askama::Template;
 use axum::extract::State;
@@ -25,8 +25,8 @@ use ringfort_proto::resource::ResourceKind;
 
 pub const PATH: &str = "/settings/backups/to-time";
 
-/// The timeline may date an action slightly after its first write, so a restore to before the
-/// action goes back this much further.
+/// How long before a timeline entry the suggested restore time lies. The margin is needed because
+/// the entry's timestamp may be slightly later than the first write of the action that it records.
 const TIMELINE_MARGIN_MS: u64 = 2000;
 
 #[derive(Template)]
@@ -40,8 +40,9 @@ struct RestoreToTimePage {
     refusal: Option<String>,
 }
 
-/// The address of this page for undoing a timeline entry: an import, the removal of a bucket, or a
-/// deployment. `None` for other entries, and while backups have no increments.
+/// Returns the URL of this page, prefilled to restore the data from just before a timeline entry.
+/// Returns `None` unless the entry is an import, a bucket removal or a deployment, and incremental
+/// backups are in use.
 pub fn url_before(entry: &EntryView, state: &ControlState) -> Option<String> {
     if state.sections.backup_chains.by_id.is_empty() {
         return None;
@@ -70,12 +71,13 @@ pub fn url_before(entry: &EntryView, state: &ControlState) -> Option<String> {
     })
 }
 
-/// Reads the request from either form of the page. `None` if it has no time.
+/// Parses the form that previews a restore, or the form that starts it. Returns `None` if no time
+/// was entered.
 fn parse_request(node: &Node, form: &Form) -> Result<Option<RestoreToTime>, Problem> {
     let Some(text) = form.non_empty("at") else {
         return Ok(None);
     };
-    // The field says that a time without an offset is in UTC.
+    // A time without an offset is read as UTC, as the hint below the form field states.
     let at = form
         .period("at")
         .ok()
@@ -83,7 +85,7 @@ fn parse_request(node: &Node, form: &Form) -> Result<Option<RestoreToTime>, Prob
         .map_or_else(|| text.to_owned(), |period| time::rfc3339(period.first_ms));
     let at_ms = node.backups.parse_restore_time(&at)?;
 
-    // The list of sources has values of the form `PLACE/CLUSTER`.
+    // The `source` field selects the backup to restore from, in the format `PLACE/CLUSTER`.
     let origin = match form
         .non_empty("source")
         .map(|source| source.split_once('/'))

@@ -100,8 +100,8 @@ impl SettingsForms {
         }
     }
 
-    /// Whether the setting's value contains a secret that the form hides, such as the password or
-    /// signature in a URL.
+    /// Whether the form hides all or part of the setting's value. It hides passwords, and
+    /// credentials within a URL.
     fn has_secret(&self, setting: &SettingView) -> bool {
         let stored_value = self.control_state.sections.settings.get(&*setting.key);
         setting.is_secret || stored_value.map(Secret::reveal) != setting.value.as_deref()

@@ -51,8 +51,8 @@ struct TokensPage {
     /// An example command that uses the new token.
     example_command: String,
     buckets: Vec<String>,
-    /// One warning for each resource, such as a bucket, that the new token is limited to but
-    /// currently cannot access.
+    /// One warning for each resource, such as a bucket, that the new token's rights name but that
+    /// the token cannot currently access.
     warnings: Vec<String>,
 }
 
@@ -151,8 +151,8 @@ fn parse_ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
 }
 
 /// Builds example shell commands that use a new token on its first allowed resource. For a bucket,
-/// a token that may write gets a write command, followed by a read if it may also read. A read-only
-/// token gets a command that lists keys.
+/// the example writes a key, and reads it back if the token may read. If the token may not write,
+/// the example lists keys instead.
 fn example_commands(node: &Node, rights: &Rights) -> String {
     match rights.areas.first().map(Area::resource) {
         Some(AreaResource::Document(name)) => return format!("ringfort document get {name}"),

@@ -136,8 +136,8 @@ fn minutes_rounded_up(seconds: &u64) -> u64 {
     seconds.div_ceil(60).max(1)
 }
 
-/// Whether the cluster can switch to a newer format level. The format level is the version of the
-/// storage and wire formats.
+/// Whether the cluster can switch to a newer format level (version of the storage and wire
+/// formats).
 fn can_raise_format_level(view: &UpdateView) -> bool {
     view.level < FormatLevel::NEWEST.0
         && view

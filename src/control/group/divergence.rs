@@ -7,8 +7,8 @@
 //! from there to the next such id form a *branch*. A *log summary* lists the branches of a log.
 //!
 //! A follower accepts a leader's entries only if the leader's log summary covers every entry that
-//! the follower has applied. A node without a leader compares its log summary with those of its
-//! peers.
+//! the follower has applied, or if a disaster recovery has chosen the leader's log. A node without
+//! a leader compares its log summary with those of its peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,8 +93,8 @@ impl Inner {
     /// Begins this leader's branch, unless it has done so already. Returns false if the
     /// `BeginBranch` entry was not committed.
     pub(super) async fn begin_branch(&self) -> bool {
-        // Branches exist only from format level 4 on. The format level is the version of the
-        // cluster's data formats. At a lower level there is nothing to log, so report success.
+        // Branches were introduced in format level 4 (a version of the cluster's data formats). At
+        // a lower level there is nothing to log, so report success.
         if self.state_view.borrow().state.level() < FormatLevel::FOUR {
             return true;
         }
@@ -123,8 +123,8 @@ impl Inner {
             && !self.is_outdated_ballot(ballot)
     }
 
-    /// Whether `ballot` belongs to a former leader, because this node has cast a higher vote. The
-    /// history of a former leader is not checked: it may lack entries without having diverged, and
+    /// Whether `ballot` is lower than this node's own vote, and thus belongs to a former leader.
+    /// Such a leader's history is not checked, because it may lack entries without having diverged.
     /// Raft rejects that leader anyway.
     fn is_outdated_ballot(&self, ballot: Ballot) -> bool {
         self.log
@@ -132,9 +132,9 @@ impl Inner {
             .is_some_and(|local_ballot| Vote::from(local_ballot) > Vote::from(ballot))
     }
 
-    /// Accepts a leader if its log contains every entry that this node has applied, or if a
-    /// disaster recovery has chosen its log. Records a divergence for any other leader. A former
-    /// leader is ignored.
+    /// Decides whether to accept entries from a leader. The leader is accepted if its log contains
+    /// every entry that this node has applied, or if a disaster recovery has chosen its log.
+    /// Otherwise a divergence is recorded. A summary with an outdated ballot is ignored.
     pub(super) fn handle_log_summary(
         &self,
         ballot: Ballot,
@@ -145,9 +145,9 @@ impl Inner {
             return Response::Ack;
         }
 
-        // A later generation means that an operator has chosen the leader's history in a disaster
-        // recovery. Accept that leader even if the logs have diverged, because its snapshot will
-        // replace this node's state.
+        // A higher generation means that an operator has chosen the leader's history in a disaster
+        // recovery. If the logs can still be compared, accept that leader even if they have
+        // diverged. Its snapshot will replace this node's state.
         let local_summary = self.client.log_summary();
         let is_chosen_by_recovery = leader_generation > self.client.generation()
             && leader_summary.contains(&local_summary).is_some();
@@ -168,8 +168,8 @@ impl Inner {
         Response::Diverged
     }
 
-    /// Responds with this node's log summary and its buckets. The buckets created since its history
-    /// diverged from the peer's are also listed separately.
+    /// Responds with this node's log summary, all its buckets, and the buckets that it has created
+    /// since its history diverged from the peer's.
     pub(super) fn handle_compare_history(&self, peer_summary: &LogSummary) -> Response {
         let local_summary = self.client.log_summary();
         let state = Arc::clone(&self.state_view.borrow().state);

@@ -68,12 +68,8 @@ fn unable_response(reason: impl ToString) -> Response {
     Response::Unable(reason.to_string())
 }
 
-/// Whether `command` reports on a node other than the sender `from`. A node may report only on
-/// itself, for example its own addresses or data loss.
-///
-/// An operator may act for any node, so this returns false for a report that is wrapped in an
-/// operator's command. The exception is `ClusterChange::ReportProgress`, which must always come
-/// from the node that it describes.
+/// Whether `command` is a report about a node other than the sender `from`. A node may report only
+/// on itself, for example its own addresses or data loss.
 fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     if let Command::IfUnchanged { command, .. } = command {
         return is_report_for_another_node(command, from);
@@ -91,6 +87,8 @@ fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
         return *node != from;
     }
 
+    // An operator may act for any node, so a report wrapped in an operator's command is allowed.
+    // Only `ReportProgress` must come from its own node even then.
     if let Command::Cluster(ClusterChange::ReportProgress { node, .. }) = command.innermost() {
         return *node != from;
     }
@@ -125,10 +123,8 @@ impl Inner {
             }
             Request::CompareHistory(log_summary) => self.handle_compare_history(&log_summary),
 
-            // Entries and snapshot chunks are accepted only under two conditions. First, the vote
-            // guard must allow the leader's term. (The vote guard restricts a node that may have
-            // lost votes or entries.) Second, the leader must have sent a log summary to prove that
-            // the two logs have not diverged.
+            // Refuse entries and snapshot chunks if the vote guard does not allow the leader's
+            // term. The vote guard restricts a node that may have lost votes or entries.
             Request::Append { ballot, .. } if is_senders_ballot(ballot) && !may_accept(ballot) => {
                 self.refuse_leader(|vote| Response::Appended(AppendOutcome::HigherVote(vote)))
             }
@@ -137,6 +133,7 @@ impl Inner {
             {
                 self.refuse_leader(Response::SnapshotChunk)
             }
+            // The leader must first prove with its log summary that the two logs have not diverged.
             Request::Append { ballot, .. } | Request::SnapshotChunk { ballot, .. }
                 if is_senders_ballot(ballot) && self.needs_log_summary(ballot) =>
             {
@@ -214,9 +211,9 @@ impl Inner {
         }
     }
 
-    /// Refuses a leader whose term the vote guard does not allow. While this node is catching up,
-    /// it makes the leader step down by reporting a higher vote. `to_response` wraps that vote in a
-    /// response.
+    /// Refuses a leader whose term the vote guard does not allow. If this node is catching up after
+    /// a data loss, it responds with a higher vote, which makes the leader step down. `to_response`
+    /// wraps that vote in a response.
     fn refuse_leader(&self, to_response: fn(Ballot) -> Response) -> Response {
         self.fencing_ballot()
             .map_or_else(vote_guard_refusal, to_response)
@@ -277,9 +274,8 @@ impl Inner {
     }
 
     fn handle_leader_contact(&self) -> Response {
-        // Respond with the commit index and the contact age: the time since a majority last
-        // confirmed this leader. Read the index before the age, so that the index includes no entry
-        // that was committed after the age was measured.
+        // Read the commit index before the contact age (the time since a majority last confirmed
+        // this leader). The index then includes no entry committed after the age was measured.
         let commit_end_index = index_after(self.log.last_committed());
 
         if self.leader_ballot().is_some()

@@ -36,8 +36,8 @@ impl Group {
     /// If this node is the leader, makes the next needed membership change and returns it. After an
     /// error, the change may still commit.
     ///
-    /// This method also tracks how long voters have been down. Call it on every node every few
-    /// seconds, and whenever members or their liveness change.
+    /// Call this on every node, because it also tracks how long members have been down. Call it
+    /// every few seconds, and whenever members or their liveness change.
     pub async fn reconcile_membership(
         &self,
         members: &BTreeMap<NodeId, Candidate>,

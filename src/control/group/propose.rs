@@ -53,9 +53,8 @@ impl Consensus for Group {
 
 impl Group {
     /// Waits until this node has applied every command that any node acknowledged before the call.
-    /// To do so, it obtains a read index from the leader, and applies all entries before that
-    /// index. Fails with `Unavailable` if no leader has a majority, or the entries are not applied
-    /// in time.
+    /// This is Raft's read index protocol. Fails with `Unavailable` if no leader has a majority, or
+    /// the entries are not applied in time.
     pub async fn catch_up(&self) -> Result<(), ProposeError> {
         let inner = &self.0;
         let unavailable = ProposeError::unavailable;
@@ -227,12 +226,11 @@ impl Inner {
     /// Locks the resource that `command` changes, or returns `None` at the deadline.
     ///
     /// A conditional command applies only if its resource has not changed since the caller read it.
-    /// Such a command takes the lock exclusively, so that the condition cannot change between the
-    /// leader's check and the commit. Every logged command has therefore met its condition.
+    /// Such a command takes the lock exclusively, so that the resource cannot change between the
+    /// leader's check and the commit.
     ///
-    /// The repair of a damaged log relies on this guarantee. If an entry is lost, the repair cannot
-    /// evaluate the conditions of later commands, because it lacks the exact state. So it applies
-    /// them unconditionally, except for commands that create a resource.
+    /// Every logged command has therefore met its condition. The repair of a damaged log relies on
+    /// this, because after a lost entry it lacks the exact state to check conditions again.
     async fn lock_resource(
         &self,
         command: &Command,
@@ -280,9 +278,9 @@ impl Inner {
             return unavailable(TOO_MANY_PROPOSALS);
         };
 
-        // Apply the command to a clone of the state first, so that a refusal or a no-op is not
-        // logged. The state includes every acknowledged command. Cloning is cheap, because
-        // unchanged parts are shared.
+        // Do a dry run on a clone of the state, so that a refusal or a no-op is not logged. After
+        // `confirm_leadership`, the state includes every acknowledged command. Cloning is cheap,
+        // because unchanged parts are shared.
         let (next_index, mut state) = {
             let view = self.state_view.borrow();
             (view.applied_end_index, State::clone(&view.state))
@@ -306,9 +304,8 @@ impl Inner {
             Err(_elapsed) => return unavailable(SLOW_DISK),
         }
 
-        // Before its first command, a leader logs an entry with a random branch id. Nodes use that
-        // id to detect diverged logs (see `divergence`). If that entry does not commit, the command
-        // is not logged.
+        // A leader must commit an entry with a random branch id before it logs its first command.
+        // Nodes use that id to detect diverged logs (see `divergence`).
         if timeout(self.commit_timeout(0), self.begin_branch()).await != Ok(true) {
             return self.unconfirmed_leadership_failure();
         }
@@ -378,9 +375,9 @@ impl Inner {
         Err(self.unconfirmed_leadership_failure())
     }
 
-    /// Returns a read index if a majority has confirmed this leader since `started_at`. This is a
-    /// fallback for openraft's own check, which ignores responses that take longer than a heartbeat
-    /// interval. Such responses are valid confirmations, so they count here.
+    /// Returns a read index if a majority has confirmed this leader since `started_at`. This is the
+    /// fallback for slow links: openraft's own check ignores valid responses that take longer than
+    /// a heartbeat interval.
     fn read_index_confirmed_since(&self, started_at: Instant) -> Option<u64> {
         let ballot = self.leader_ballot()?;
         let confirmed_at =

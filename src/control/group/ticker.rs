@@ -20,13 +20,12 @@ use ringfort_base::tick;
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::election::ElectionAction;
 
-/// How often a follower sends `Request::LeaderContact`. The response has the leader's commit index
-/// and the time since a majority last confirmed the leader. A follower authorizes an operator's
-/// request only if it has had such a response in the last two seconds. It polls four times in that
-/// period, so three responses in a row may be lost.
+/// How often a follower sends `Request::LeaderContact` to confirm its contact with the leader. A
+/// follower authorizes an operator's request only if its last contact is at most two seconds old,
+/// so it polls four times in that period.
 const LEADER_CONTACT_INTERVAL: Duration = Duration::from_millis(500);
-/// The tick interval of an idle node. A follower is idle if its election timer cannot expire before
-/// the next tick. A leader is idle if it is not waiting for its disk.
+/// The tick interval of an idle node. A follower is idle if its election timer cannot expire within
+/// this interval. A leader is idle if it is not waiting for its disk.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The tick interval of a single node, which only needs to check for snapshots.
 const SINGLE_NODE_TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -160,8 +159,8 @@ impl Ticker {
         members: &Members,
         ballot: Ballot,
     ) -> Duration {
-        // `record_vote` restarts the election timer. Call it at every tick, so that this node, once
-        // deposed, waits before it starts an election.
+        // Restart the election timer at every tick, so that a deposed leader waits before it starts
+        // an election. `record_vote` is called only for that effect.
         group
             .election_timer()
             .record_vote(Uptime::now().as_millis(), random_u64());
@@ -241,8 +240,8 @@ async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
 }
 
 /// Asks the leader how long ago a majority last confirmed its leadership, and records that moment
-/// as a contact with the leader. The moment is computed as the request's send time minus the
-/// reported age, so it is never later than the real one.
+/// as a contact with the leader. The age is subtracted from the request's send time, so that
+/// network delay cannot make the contact seem more recent than it was.
 async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
     let sent_at = time::mono();
     let response = group
@@ -274,9 +273,8 @@ async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
         .unconfirmed
         .is_none_or(|(_, required_index)| required_index <= applied_end_index)
     {
-        // The waiting contact, if any, has had its entries applied. Confirm it, and let the new
-        // contact wait in its place. A contact is not replaced any earlier, because a node that
-        // always lags slightly would then never confirm one.
+        // Replace the unconfirmed contact only now that its entries are applied. If each new
+        // contact replaced it, a node that always lags slightly would never confirm one.
         let previous_contact_at = contact
             .unconfirmed
             .map(|(previous_contact_at, _)| previous_contact_at);

@@ -1,7 +1,8 @@
 //! The vote guard (`proto::cluster::durability::VoteGuard`) keeps a node from voting in Raft while
-//! it may have lost earlier votes or log entries, for example after a disk rollback. To detect such
-//! a loss, the crate `node` compares this node's journals (write-ahead logs) with the journal
-//! positions that peers have recorded for this node.
+//! it may have lost earlier votes or log entries, for example after a disk rollback.
+//!
+//! The crate `node` detects such a loss. It checks whether this node's journals (write-ahead logs)
+//! still reach the positions that its peers have recorded for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,11 +54,10 @@ impl Group {
         has_newer_peer.then_some(voters)
     }
 
-    /// Requests the status of the other voters. Returns the voters according to the peer with the
-    /// newest log, and all responses.
+    /// Requests the status of the other voters. Returns those voters, and the responses received.
     ///
-    /// This node's voter list may be outdated. Using the peer's list avoids waiting for a voter
-    /// that has been replaced.
+    /// The voter list is taken from the responding peer with the newest log. This node's own list
+    /// may be outdated, and name a voter that has been replaced and will never respond.
     async fn poll_voters(&self, timeout: Duration) -> (BTreeSet<NodeId>, BTreeMap<NodeId, Status>) {
         let mut statuses: BTreeMap<NodeId, Status> = BTreeMap::new();
         let mut voters = self.0.members().other_voters(self.0.local_id);
@@ -104,12 +104,12 @@ impl Inner {
         }
     }
 
-    /// While this node is catching up, returns a ballot that makes outdated leaders step down. The
-    /// ballot is a vote for this node in `safe_term`, the first term in which the node cannot have
-    /// voted before it lost its data. Returns `None` in any other state.
+    /// Returns the vote with which this node makes a leader below `safe_term` step down. Returns
+    /// `None` unless the vote guard is `CatchingUp`.
     ///
-    /// The node reports this vote to any leader of an earlier term. Such a leader must be replaced,
-    /// because this node may have cast a vote in that leader's term and forgotten it.
+    /// `safe_term` is the lowest term in which this node cannot have voted before it lost its data.
+    /// A leader of an earlier term must be replaced, because this node may have cast a vote in that
+    /// term and forgotten it.
     pub(super) fn fencing_ballot(&self) -> Option<Ballot> {
         match self.vote_guard() {
             VoteGuard::CatchingUp { safe_term } => Some(Ballot {

@@ -30,9 +30,9 @@ const MEASURED_TRANSFER_BYTES_MIN: usize = 2 * FRAGMENTS_IN_FLIGHT_MAX * FRAGMEN
 /// How long a measured throughput stays valid. Large requests are rare, so a new measurement may
 /// not come soon.
 const THROUGHPUT_TTL: Duration = Duration::from_secs(600);
-/// The maximum number of incoming transfers that are buffered for each peer. A peer sends one
-/// transfer at a time. But the next transfer may begin before the previous transfer's
-/// [`Request::FinishTransfer`] has arrived.
+/// The maximum number of incoming transfers that are buffered for each peer. One is not enough,
+/// because a transfer may begin before the previous transfer's [`Request::FinishTransfer`] has
+/// arrived.
 const TRANSFERS_PER_PEER_MAX: usize = 4;
 
 /// The transfers to one peer.
@@ -57,8 +57,8 @@ impl OutgoingTransfers {
         let started_at = time::mono();
         let transfer_id = random_u64();
 
-        // The argument 0 is a placeholder for the cluster's generation (a number that each disaster
-        // recovery increases). The peer checks only the generation of the reassembled request.
+        // Fragments carry 0 as the cluster's generation (a number that each disaster recovery
+        // increases). The peer checks only the generation of the reassembled request.
         let encode = |request: Request| request.encode(0);
 
         let fragments: Vec<Vec<u8>> = (0..)

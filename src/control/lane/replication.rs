@@ -35,9 +35,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_HEARTBEAT_INTERVAL;
 use ringfort_base::time;
 
-/// The timeout of an append is three times the round-trip time, clamped to these bounds. Heartbeats
-/// always use the maximum, because they measure the round-trip time. With a shorter timeout, they
-/// would fail after the link slows down, and never update the measurement.
+/// The bounds for the timeout of an append, which is three times the round-trip time.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// The minimum timeout for sending the leader's log summary, which the peer checks for diverged
@@ -54,9 +52,9 @@ pub struct PeerConnection {
     /// The last append, until openraft has received its response. Heartbeats (appends without
     /// entries) are not stored here.
     pending_append: Option<PendingAppend>,
-    /// Set if an append response shows that the peer has voted for a newer leader or candidate.
-    /// openraft may have stopped waiting for that response, so the next `append_entries` call
-    /// reports the vote.
+    /// The peer's vote for a newer leader or candidate, if an append response has revealed one. The
+    /// next `append_entries` call reports it, because openraft may have stopped waiting for that
+    /// response.
     higher_vote: Arc<Mutex<Option<Ballot>>>,
 }
 
@@ -103,9 +101,8 @@ impl RaftClient {
 
         let response = self.send(to, request, timeout).await?;
         if response == Response::NeedsIntroduction {
-            // The peer wants the log summary, for one of two reasons. The peer has restarted and
-            // forgotten that it verified the summary. Or this node did not send the summary,
-            // because it does not know yet that the peer supports format level 4.
+            // Send the log summary now. Either the peer has restarted and forgotten it, or it was
+            // never sent because this node did not know that the peer supports format level 4.
             *self.peer(to).log_verified_ballot.lock().await = None;
             self.ensure_log_verified(to, ballot).await?;
         }
@@ -158,6 +155,8 @@ impl RaftClient {
     ) -> Result<Response, TransportError> {
         let is_heartbeat = entries.is_empty();
         let last_entry = entries.last().map(|entry| entry.id).or(previous_entry);
+        // Heartbeats measure the round-trip time, so they always get the maximum timeout. With a
+        // shorter one, they would fail after the link slows down and never update the measurement.
         let timeout = if is_heartbeat {
             APPEND_TIMEOUT_MAX
         } else {
@@ -213,9 +212,10 @@ impl PeerConnection {
         })
     }
 
-    /// Sends an append. If `rpc` is a retry of the pending append, waits for the pending append
-    /// instead. Returns the response and the last entry that was actually sent. That entry may
-    /// precede the last entry of `rpc`, because a retry can include additional entries.
+    /// Sends an append. If `rpc` is a retry of the pending append, waits for that append instead.
+    ///
+    /// Returns the response and the last entry that was actually sent. A retry can include more
+    /// entries than the pending append, and those are not sent.
     async fn append(
         &mut self,
         rpc: &AppendEntriesRequest<RaftTypes>,

@@ -1,6 +1,6 @@
 //! Caches the Raft log in memory. The cache holds every entry that has not been purged (removed
-//! because a snapshot covers it). It also tracks each entry's position in the journal (the log's
-//! files on disk). Those positions determine which part of the journal can be removed.
+//! because a snapshot covers it). It also tracks where each entry is in the journal on disk, to
+//! determine which part of the journal can be removed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
@@ -145,8 +145,8 @@ impl LogCache {
     /// Checks the log after a replay. Fails with `Corrupt` if entries are missing between the
     /// snapshot and the start of the log.
     ///
-    /// A log that ends before the snapshot's last entry is valid. Its obsolete entries are left for
-    /// openraft to purge, because only that purge writes a `PurgeCheckpoint` record.
+    /// A log that ends before the snapshot's last entry is valid. Its obsolete entries are kept
+    /// here, so that openraft purges them and thereby writes a `PurgeCheckpoint` record.
     pub fn finish_replay(&mut self) -> Result<(), JournalError> {
         if index_after(self.last_purged) > index_after(self.last_in_snapshot) {
             let last_purged_index = index_after(self.last_purged) - 1;

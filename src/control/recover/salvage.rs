@@ -1,13 +1,13 @@
-//! Rebuilds a damaged control directory (the Raft log and snapshot). It uses the snapshot, the
-//! separately stored [copy] of the control state, and the intact record groups in the log's
-//! journal. A record group is the set of records that one disk sync wrote.
+//! Rebuilds a damaged control directory (the Raft log and snapshot). The sources are the snapshot,
+//! the backup [copy] of the Raft state machine, and the intact record groups in the log. A record
+//! group is the set of records that one disk sync wrote.
 //!
-//! A member of a multi-node cluster retains only the entries that are certainly committed. The
-//! leader resends the rest, and the member does not vote until it has caught up. Nothing is lost,
-//! so the member repairs itself when it starts.
+//! A *member* here is a node of a multi-node cluster. It keeps only the entries that are certainly
+//! committed, and does not vote until the leader has resent the rest. Nothing is lost, so a member
+//! repairs itself when it starts.
 //!
-//! A single node has no peer that could resend entries. Its repair applies every readable entry,
-//! and runs only after an operator has accepted the loss.
+//! In a single-node cluster, no peer can resend entries. The repair then applies every readable
+//! entry, and runs only after an operator has accepted the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -48,8 +48,8 @@ const AUDITED_LOSSES_MAX: usize = 20;
 const ADVICE_AFTER_LOSS: &str = "check buckets, tokens, users, fleets, documents and settings";
 
 /// Replaces a member's control directory if it is damaged. Returns the corruption error and the new
-/// path of the damaged files, or `None` if nothing is damaged. On a single node, fails with the
-/// corruption error.
+/// path of the damaged files, or `None` if nothing is damaged. In a single-node cluster, fails with
+/// the corruption error instead of repairing.
 pub fn repair_member_if_damaged(
     dir: &Path,
     identity: JournalIdentity,
@@ -156,9 +156,8 @@ impl DamagedDirectory {
                     continue;
                 };
 
-                // Count a purge checkpoint (the record of a purge of old entries) as a gap too. The
-                // purge may have followed the installation of a leader's snapshot. That snapshot
-                // replaced the earlier entries, which may never have been committed.
+                // Count a purge of old entries as a gap too. It may mean that a leader's snapshot
+                // replaced the earlier entries, and those may never have been committed.
                 if matches!(record, RaftRecord::PurgeCheckpoint(_)) {
                     gaps_before += 1;
                 }
@@ -190,10 +189,9 @@ impl DamagedDirectory {
             RaftRecord::Committed(id) => {
                 self.last_committed = self.last_committed.max(Some(id));
 
-                // Mark the entries up to `id` as committed. If the journal has a gap between an
-                // entry and this record, a lost record may have replaced the entry. Mark such an
-                // entry only if it has the same term and leader as `id`, because a leader never
-                // replaces its own entries.
+                // Mark the entries up to `id` as committed. An entry from before a gap is doubtful,
+                // because a lost record may have replaced it. Mark it only if it has the same term
+                // and leader as `id`: a leader never replaces its own entries.
                 for (_, salvaged_entry) in self.entries.range_mut(..=id.index).rev() {
                     if salvaged_entry.is_committed {
                         break;
@@ -209,15 +207,16 @@ impl DamagedDirectory {
         }
     }
 
-    /// The directory of the journal for user data. It also holds two files of local metadata. The
-    /// file `memory` records this node's peers and any loss of Raft state. The file `marks` records
-    /// the version of the partition layout that this node has adopted.
+    /// The directory of the journal for user data. The repair uses two metadata files in it:
+    ///
+    /// - `memory` records this node's peers, and whether it has lost Raft state.
+    /// - `marks` records the version of the partition layout that this node has adopted.
     fn journal_dir(&self) -> PathBuf {
         self.dir.with_file_name("journal")
     }
 
-    /// Returns the snapshot from which a member restarts, or `None` on a single node. Fails if the
-    /// node has peers, but the salvaged state lists none.
+    /// Returns the snapshot from which a member restarts, or `None` in a single-node cluster. Fails
+    /// if the node has peers, but the salvaged state lists none.
     pub fn member_start_snapshot(&self) -> Result<Option<Snapshot>, JournalError> {
         let local_node = self.identity.node;
         let mut start_snapshot = self.base_snapshot.clone();
@@ -258,9 +257,8 @@ impl DamagedDirectory {
         }
 
         // The salvaged membership may date from before the peers joined, and list this node as the
-        // only voter. The node would then become the leader at once, although it lacks entries that
-        // its peers have. So make the peers the voters, and this node a learner (non-voting
-        // member).
+        // only voter. Make the peers the voters and this node a learner. Otherwise it would elect
+        // itself at once, although it lacks entries that its peers have.
         if start_snapshot.membership.members.is_sole_voter(local_node) {
             let voters = vec![peers.iter().map(|node| node.0).collect()];
             start_snapshot.membership.members = Members {
@@ -298,10 +296,9 @@ impl DamagedDirectory {
         quarantine_dir: &Path,
         read_evidence: &EvidenceReader<'_>,
     ) -> Result<Vec<String>, JournalError> {
-        // Read the last version of the layout (the assignment of partitions to nodes) that this
-        // node adopted. If `journal/marks` is damaged, use 0. That is acceptable, because the
-        // version matters only if the copy of the control state is missing. `ringfort doctor`
-        // reports the damaged file in its next step.
+        // Read the version of the partition layout that this node last adopted. If `journal/marks`
+        // is damaged, use 0: the version matters only if the backup copy is missing too.
+        // `ringfort doctor` reports the damaged file separately.
         let adopted_layout_version = MarksFile::open(&self.journal_dir())
             .map_or(0, |marks| marks.read(|marks| marks.adopted_layout_version));
         let mut repair = SingleNodeRepair {
@@ -370,9 +367,8 @@ impl DamagedDirectory {
                 skipped_numbers,
             ));
 
-            // Advance the id counters again, as `compensate_for_gap` did at the first gap. The
-            // entries applied since then may have reset the counters of fencing tokens to values
-            // that were already issued.
+            // Advance the id counters again. The entries applied after the first gap may have reset
+            // the fencing token counters to values that were already issued.
             state.skip_lost_ids(adopted_layout_version);
         }
 
@@ -513,9 +509,9 @@ impl SingleNodeRepair {
             return;
         }
 
-        // Drop a command that assigns the id of a node, token or invite. The id that it originally
-        // assigned is unknown, and a later entry may have revoked that id. Under a new id, the
-        // node, token or invite would escape that revocation.
+        // Drop a command that assigns the id of a node, token or invite. After a gap it would
+        // assign a different id than it originally did, so a later revocation of the original id
+        // would have no effect.
         if new_state.id_counters().node_token_invite_ids
             != old_state.id_counters().node_token_invite_ids
         {
@@ -525,9 +521,9 @@ impl SingleNodeRepair {
             return;
         }
 
-        // This entry may complete a full restore from a backup. Such a restore first marks the
-        // cluster as a restored copy, so that it does not contact the original cluster's external
-        // servers. The entry that set the mark may be lost, so set it again if it is missing.
+        // A full restore from a backup first marks the cluster as a restored copy, which keeps it
+        // from contacting the original cluster's external servers. If this entry completes such a
+        // restore but the mark was lost, set the mark again.
         if new_state.sections.last_full_restore_ms > old_state.sections.last_full_restore_ms
             && !new_state.is_restored_copy()
         {
@@ -546,9 +542,9 @@ impl SingleNodeRepair {
     }
 }
 
-/// Recreates each bucket whose definition is lost but whose data is still stored (an orphan). The
-/// number of such a bucket is in `skipped_numbers`. Its name is lost too, so it gets a new one.
-/// Returns a description of each loss.
+/// Recreates each orphan: a bucket whose data is still stored, but whose definition and name are
+/// lost. Each orphan gets a new name. `skipped_numbers` holds the bucket numbers that the lost
+/// entries may have issued. Returns a description of each loss.
 fn adopt_orphaned_buckets(
     state: &mut State,
     stored_buckets: &StoredBuckets,
@@ -574,9 +570,9 @@ fn adopt_orphaned_buckets(
         )
     }));
 
-    // Suspend the deployed app (the customer's program that the cluster runs). Its stateful objects
-    // may be stored in a recreated bucket, which now has a new name. A running app would not find
-    // them, and would start every object again with an empty state.
+    // Suspend the deployed app (the customer's program that the cluster runs), because its stateful
+    // objects may be in an orphan. The app would not find them under the orphan's new name, and
+    // would restart every object with an empty state.
     if !adopted_buckets.is_empty() && state.sections.app.active_version().is_some() {
         state.sections.site_app_state.is_suspended = true;
     }

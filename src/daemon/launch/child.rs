@@ -1,6 +1,6 @@
 //! A child process handle that can be created from a pid alone. The launcher (the node's first
-//! process) can replace itself with a newer release through `exec`. The new program then uses this
-//! handle to adopt the running child.
+//! process) needs this to adopt its running child after it has replaced itself with a newer release
+//! through `exec`.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;

@@ -1,7 +1,6 @@
-//! Keeps the last lines of a supervisor's standard error, for a crash report. The launcher (the
-//! node's first process) starts each release's supervisor as a child process. Normally the
-//! supervisor writes the crash reports. If the supervisor itself crashes, the launcher writes the
-//! report, with these lines as the only log.
+//! Keeps the last lines of a supervisor's standard error, in case the supervisor crashes. Normally
+//! the supervisor writes the crash reports. Its own crash is reported by its parent process, the
+//! launcher, which has only these lines as a log.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};

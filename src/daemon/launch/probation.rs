@@ -1,7 +1,10 @@
 //! Probation is a series of health checks after a new release's first start. The checks act as a
-//! client on the node's local Unix socket. The release must respond, be ready, reach the cluster's
-//! Raft group, serve reads and keep its rate of 5xx responses low. It may use at most twice the
-//! memory of the previous release, plus a margin.
+//! client on the node's local Unix socket. To pass, the release must:
+//!
+//! - become ready, and reach the cluster's Raft leader;
+//! - stay ready and serve reads, without a restart of its worker process;
+//! - keep its rate of 5xx responses low;
+//! - use at most twice the memory of the previous release, plus a margin.
 
 use std::time::Duration;
 

@@ -1,12 +1,13 @@
 //! Replaces this process with the program of a newer release, once that release can no longer be
-//! rolled back. This takeover keeps the launcher (the node's first process) and the CLI commands up
-//! to date. It works even if the service cannot overwrite the originally installed program, for
-//! example in a container.
+//! rolled back. This *takeover* updates the launcher (the node's first process) and the CLI even if
+//! the service cannot overwrite its executable, as in a container.
 //!
-//! The "installed program" is that original executable. An upgrade stores each newer release in a
-//! slot, a directory under the data directory. The installed program delegates CLI commands to a
-//! slot's program only for the user who owns the slots. Other users, including root, run the old
-//! CLI until the installed program itself is replaced (`cli::install::replace`).
+//! The *installed program* is the originally installed executable. An upgrade stores each newer
+//! release in a *slot*, a directory under the data directory.
+//!
+//! The installed program delegates CLI commands to a slot only for the user who owns the slots.
+//! Other users, including root, run the old CLI until the installed program itself is replaced
+//! (`cli::install::replace`).
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -73,8 +74,8 @@ impl LauncherState {
     }
 }
 
-/// Delegates the command line to the newer release that has taken over from this program. Returns
-/// only if there is no such release, or it cannot be started.
+/// Delegates the command line to a newer release through `exec`. Returns only if this process
+/// should run the command itself, or the newer release cannot be started.
 ///
 /// This runs before the command line and the configuration are parsed, because they may contain
 /// options and keys that only the newer release knows.
@@ -107,9 +108,8 @@ pub fn exec_newer_release(arguments: &[OsString]) {
         return;
     }
 
-    // A second `ringfort run` must not become the launcher while the service is running.
-    // `become_launcher` would overwrite the service's takeover record, the file that names the
-    // launcher's release.
+    // A second `ringfort run` must not call `become_launcher` while the service is running. That
+    // would overwrite the takeover record, the file that names the running launcher's release.
     let is_service_running =
         || matches!(data_dir::lock(&data_dir), Err(DataDirError::InUse { .. }));
     let is_run_command = arguments.first().is_some_and(|command| command == "run");

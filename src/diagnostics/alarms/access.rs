@@ -11,9 +11,9 @@ use ringfort_observe::refusals::recent::{RefusalCause, RefusedTokens};
 use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
-    /// Reports requests that are refused because of their token, if one refusal keeps recurring or
-    /// if the overall rate is high. Each item of `failing_groups` summarizes the recurring refusals
-    /// that share an error code, token and bucket.
+    /// Reports requests that are refused because of their token, if the same refusal keeps
+    /// recurring or the overall rate is high. `failing_groups` holds the recurring refusals,
+    /// grouped by error code, token and bucket.
     pub(super) fn access_refused_finding(&self, failing_groups: &[RefusalView]) -> Option<Finding> {
         let groups_description = (!failing_groups.is_empty())
             .then(|| groups::describe_groups(failing_groups, &self.control.state()));
@@ -123,8 +123,8 @@ fn describe_refused_tokens(
 mod tests {
     use super::{RefusalCause, RefusedTokens, describe_refused_tokens};
 
-    /// Describes the refusals in `counts_by_cause`. `counts_by_address` has the number of refusals for
-    /// each tracked client address.
+    /// Describes the refusals in `counts_by_cause`. `counts_by_address` has the number of refusals
+    /// for each tracked client address.
     fn describe_refusals(
         counts_by_cause: &[(RefusalCause, u64)],
         counts_by_address: &[u64],

@@ -85,10 +85,11 @@ impl Alarms {
         }
     }
 
-    /// Like [`Self::merge_shared_alarms`], for the alarms collected from all nodes. Only alarms
-    /// whose code usually has one cause on all machines ([`Code::has_common_cause`]) are merged.
-    /// Two alarms with such a code still stay separate if [`is_same_cause`] finds different causes,
-    /// for example different tokens or buckets.
+    /// Like [`Self::merge_shared_alarms`], for the alarms collected from all nodes. Two alarms with
+    /// the same code are merged if both of these hold:
+    ///
+    /// - The code usually has one cause on all machines ([`Code::has_common_cause`]).
+    /// - [`is_same_cause`] finds no difference, such as different tokens or buckets.
     pub(super) fn merge_collected_shared_alarms(&self, all_alarms: &mut AllAlarms) {
         let is_mergeable = |alarm: &AlarmDocument| {
             alarm.node.is_some()

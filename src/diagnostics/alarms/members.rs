@@ -23,8 +23,8 @@ pub(super) struct PeerEvidence {
     pub(super) has_recent_messages: bool,
 }
 
-/// Returns a `member_down` finding if the member is down. If it stopped responding without a known
-/// reason, also returns a `member_vanished` finding.
+/// Returns a `member_down` finding if the member is down. Also returns a `member_vanished` finding
+/// if the member has gone completely silent and no exit of its process was reported.
 pub(super) fn down_findings(
     node: NodeId,
     member: &Member,
@@ -55,13 +55,11 @@ pub(super) fn down_findings(
         return vec![Finding::new(Code::MemberDown, subject, cause, advice)];
     }
 
-    // `Leaving` means that the node announced a stop or restart, which normally raises no alarm.
-    // But if the exit of its process was reported too, the node may have failed to restart, so it
-    // counts as down.
+    // A `Leaving` node has announced a stop or restart, which normally raises no alarm. It counts
+    // as down if its process is also reported to have exited, because its restart may have failed.
     let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
-    // A different or untrusted node may respond at the member's address. Report that unless the
-    // member is `Up` or `Suspect`. This includes a `Leaving` member, which normally raises no
-    // alarm.
+    // A different or untrusted node may respond at the member's address. That raises an alarm even
+    // for a `Leaving` member, but not for one that is `Up` or `Suspect`.
     let identity_failure = connect_failure.clone().filter(|connect_failure| {
         matches!(
             connect_failure.kind,
@@ -181,9 +179,8 @@ fn describe_connect_failure(failure: &ConnectionFailure) -> String {
             "This machine opens no further connections: its local ports are used up, or it has lost its address"
         }
         ConnectionFailureKind::NoSuchName => "DNS does not know its name",
-        // Return early, so that the peer's error message is not quoted below. That message ("this
-        // key is not known here") wrongly suggests that an unknown machine has taken over the
-        // address.
+        // Do not quote the peer's error message. Its text, "this key is not known here", wrongly
+        // suggests that an unknown machine has taken over the address.
         ConnectionFailureKind::NotAdmitted => {
             return " Ringfort runs there, but has not admitted this machine yet.".to_owned();
         }

@@ -57,9 +57,8 @@ impl Alarms {
     }
 }
 
-/// Returns the reason for the refusals, without any text that a client supplied. If the cluster is
-/// at fault, the reason is the last error message. If the client is at fault, that message may
-/// quote a value or a token, so it is used only for a few safe error codes.
+/// Returns a reason for the refusals that is safe to show, if there is one. The message of a client
+/// error may quote a value or a token, so it is used only for a few safe error codes.
 fn refusal_reason(refused_share: &RefusedShare, state: &State) -> Option<String> {
     match (refused_share.code, refused_share.cause) {
         (_, RefusalCause::Cluster)

@@ -1,7 +1,7 @@
 //! Writes a sample of this node's metrics to the log `blackbox/figures` every ten seconds. The enum
 //! `Figure` in [`ringfort_observe::figures`] lists the metrics. The [`BlackBox`] copies this log to
-//! peers, like the node's other logs. If the disk is full or slow, samples are lost, but nothing
-//! blocks.
+//! peers, like the node's other logs. A full or slow disk causes gaps in the log, but the sampling
+//! never blocks other work.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -244,7 +244,7 @@ fn append_sample(
         &mut log.writer,
         &sample.to_record(node, log.next_line_number),
     )?;
-    // Skip the fsync: the line is replicated to peers sooner than an fsync would finish.
+    // Skip the fsync, because the line is about to be copied to peers.
     log.writer.flush()?;
     log.next_line_number += 1;
     Ok(log)

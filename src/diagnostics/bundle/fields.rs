@@ -57,9 +57,8 @@ enum FieldClass {
     /// The value may leave the site. If the bundle hides names, any names within the text become
     /// pseudonyms.
     Public,
-    /// The value is normally a fixed keyword, such as an alarm code. A value that consists only of
-    /// lowercase letters and underscores is left unchanged. Any other value is treated like
-    /// [`Self::Public`].
+    /// The value is normally a fixed keyword, such as an alarm code, and is not redacted. A value
+    /// with characters other than lowercase letters and underscores is treated as [`Self::Public`].
     Keyword,
     /// The value identifies one of the customer's people or systems. If the bundle hides names, the
     /// whole value becomes a pseudonym.

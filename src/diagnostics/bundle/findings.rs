@@ -26,15 +26,15 @@ mod network;
 #[cfg(test)]
 mod tests;
 
-/// The maximum number of entries in each list of past events. The report's timeline (the log of
-/// cluster events) shows the remaining ones.
+/// The maximum number of past events of one kind that the findings list. Removals and staged
+/// versions may have twice as many entries.
 const PAST_EVENTS_MAX: usize = 8;
 /// The number of stack frames that are shown, enough to identify the caller.
 const FRAMES_MAX: usize = 3;
 /// Stack frames are truncated to this length, to cut off long lists of generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
-/// A pool is a limited resource, such as connections. It is reported as full at this percentage of
-/// its limit.
+/// A resource pool, such as the pool of connections, is reported as full at this percentage of its
+/// limit.
 const POOL_FULL_PERCENT: u64 = 95;
 /// The exit status after `SIGKILL`.
 const SIGKILL_EXIT_STATUS: i32 = 128 + 9;
@@ -56,8 +56,7 @@ pub struct Finding {
     pub since: String,
     /// Changes to data or settings that may have caused the problem.
     pub linked_changes: Vec<String>,
-    /// Error messages from the app (the customer's deployed code) and from the external servers
-    /// that the app calls.
+    /// Error messages from the customer's app, and from the external servers that it calls.
     pub errors: Vec<String>,
     pub evidence: Vec<String>,
     /// What the evidence cannot determine.
@@ -66,8 +65,8 @@ pub struct Finding {
     pub to_do: String,
     /// The consequences of this cause.
     pub consequences: Vec<String>,
-    /// Sustained changes in request rate, errors or latency. They affect the same resources as the
-    /// problem, and began at about the same time.
+    /// Related symptoms that began at about the same time, such as a sustained change in request
+    /// rate, errors or latency.
     pub concurrent_changes: Vec<String>,
     /// Changes made shortly before the problem began, with no known link to it.
     pub shortly_before: Vec<String>,
@@ -115,8 +114,8 @@ impl Findings {
         let mut trends = causes::correlate(documents, &mut current);
         let mut unalarmed_changes = changes::column_change_findings(documents);
         unalarmed_changes.extend(changes::buckets_dropped_from_sinks(documents));
-        // Drop each change that another finding already lists as a possible cause. Such a line in
-        // `linked_changes` contains the change's timestamp.
+        // Drop each change that another finding already lists as a possible cause. Changes are
+        // matched by their timestamp, which each line of `linked_changes` contains.
         unalarmed_changes.retain(|change| {
             !current
                 .iter()
@@ -205,9 +204,8 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .copied()
         .filter(|alarm| causing_alarm(&alarms, alarm).is_none())
     {
-        // Do not group alarms that usually have one cause for the whole cluster, such as an invalid
-        // access token. Those with the same cause were already merged when the alarms were
-        // collected.
+        // Do not group codes with `has_common_cause`, such as the alarm about an invalid access
+        // token. Alarm collection has already merged those that share a cause.
         let has_common_cause =
             Code::from_name(&text_at(root, "/code")).is_some_and(Code::has_common_cause);
         let is_same_problem = |other: &&Value| {
@@ -420,9 +418,8 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     findings
 }
 
-/// Reports pools (limited resources, such as connections) that are nearly full. When a pool is
-/// full, the node closes idle connections or ends long polls early. Neither gives clients an error,
-/// so only this finding reveals the problem.
+/// Reports resource pools that are nearly full. A full pool makes the node close idle connections
+/// or end long polls early. Clients get no error, so only this finding reveals the problem.
 fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
     let full_pools = document_items(documents, "requests", "/pools")
         .iter()
@@ -521,8 +518,9 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     findings
 }
 
-/// Creates one finding for each combination of machine and crash fingerprint (a hash that
-/// identifies the cause). Skips crashes whose error already appears in one of `current_findings`.
+/// Creates one finding for each group of crashes with the same machine and fingerprint, up to
+/// `PAST_EVENTS_MAX` findings. Skips crashes whose reason is already listed as an error in
+/// `current_findings`.
 fn crash_findings(documents: &Documents, current_findings: &[Finding]) -> Vec<Finding> {
     let crashes = document_items(documents, "crashes", "/crashes");
     let group_key = |crash: &Value| (text_at(crash, "/name"), text_at(crash, "/fingerprint"));
@@ -752,9 +750,10 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
         .collect()
 }
 
-/// The latest cleared alarm for each code and machine. Always omits `quorum_at_risk` and
-/// `voter_lost`, which merely result from a machine being down. Omits `member_down` if
-/// `member_vanished` was cleared for the same machine.
+/// Describes the latest cleared alarm for each code and machine, up to `PAST_EVENTS_MAX` alarms.
+/// Redundant alarms are omitted:
+/// - `quorum_at_risk` and `voter_lost`, which merely result from a machine being down.
+/// - `member_down`, if `member_vanished` was cleared for the same machine.
 fn cleared_alarms(documents: &Documents) -> Vec<String> {
     let alarm_key = |entry: &Value| (text_at(entry, "/code"), number_at(entry, "/node"));
     let vanished_keys = timeline_entries(documents, "alarm_cleared")

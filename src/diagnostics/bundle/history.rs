@@ -1,8 +1,9 @@
 //! Records who created, downloaded or sent each diagnostics bundle, and when. Each such operation
-//! is an audit event (`BundleStep`).
+//! is called a *step*, and is written to the audit log.
 //!
-//! Bundles are often created while the cluster has no Raft majority, so the audit log is not
-//! writable. This node then buffers the event in a local file, and moves it to the audit log later.
+//! Bundles are often created during an outage, when the audit log is not writable for lack of a
+//! Raft majority. This node then buffers the step in a local file, and moves it to the audit log
+//! later.
 
 use std::fs;
 use std::io;
@@ -29,10 +30,10 @@ use ringfort_store::data_dir;
 /// The timeout for accessing the audit log or the disk. Either may hang, because bundles are
 /// usually created during a fault.
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
-/// The file that buffers the events that could not be written to the audit log. It holds a JSON
-/// list of [`BundleStep`].
+/// The file that buffers the steps that could not be written to the audit log. It holds a JSON list
+/// of [`BundleStep`].
 const UNAUDITED_STEPS_FILE: &str = "bundles/unaudited.json";
-/// The maximum number of events in [`UNAUDITED_STEPS_FILE`], and in the displayed history. This is
+/// The maximum number of steps in [`UNAUDITED_STEPS_FILE`], and in the displayed history. This is
 /// enough for more than a year of support cases.
 const STEPS_MAX: usize = 100;
 
@@ -109,7 +110,7 @@ impl Bundles {
             .await;
     }
 
-    /// Moves the oldest event from the local file into the audit log, if the audit log is writable
+    /// Moves the oldest step from the local file into the audit log, if the audit log is writable
     /// again.
     pub async fn audit_oldest_pending_step(self: &Arc<Self>) {
         if !self.may_have_unaudited_steps.load(Ordering::Relaxed) {
@@ -141,8 +142,8 @@ impl Bundles {
         }
     }
 
-    /// Returns the oldest event in the local file. If `audited_step` is given, removes that event
-    /// from the file first. Returns `None` if no event remains, or if the disk fails.
+    /// Returns the oldest step in the local file. If `audited_step` is given, removes it from the
+    /// file first. Returns `None` if no step remains, or if the disk fails.
     async fn next_unaudited_step(
         self: &Arc<Self>,
         audited_step: Option<BundleStep>,
@@ -153,9 +154,9 @@ impl Bundles {
             let _guard = this.history_lock.lock();
             let path = this.disk.dir().join(UNAUDITED_STEPS_FILE);
 
-            // Clear the flag first, so that it stays false if rewriting the file fails. The file
-            // then still contains `audited_step`, and a true flag would cause that event to be
-            // written to the audit log again and again.
+            // Clear the flag first, so that it stays false if rewriting the file fails. Otherwise
+            // `audited_step`, which is then still in the file, would be written to the audit log
+            // again and again.
             this.may_have_unaudited_steps
                 .store(false, Ordering::Relaxed);
             let mut steps = read_steps(&path).map_err(NodeError::io(task_description))?;
@@ -176,7 +177,7 @@ impl Bundles {
             .ok()?
     }
 
-    /// Writes an event to the audit log, or to the local file if that fails.
+    /// Writes a step to the audit log, or to the local file if that fails.
     async fn record_step(
         self: &Arc<Self>,
         caller: &Caller,
@@ -209,13 +210,13 @@ impl Bundles {
             this.may_have_unaudited_steps.store(true, Ordering::Relaxed);
             append_step(&this.disk.dir().join(UNAUDITED_STEPS_FILE), step)
         });
-        // A failure is ignored, because the warning above has already logged the event.
+        // A failure is ignored, because the warning above has already logged the step.
         let _write_result = tokio::time::timeout(IO_TIMEOUT, write_task).await;
     }
 }
 
-/// The last [`STEPS_MAX`] events, newest first. Reads of a single file of a bundle may fill only
-/// half of that limit, so that they cannot crowd out the events about whole bundles.
+/// The last [`STEPS_MAX`] steps, newest first. `ReadBundleFile` steps may fill only half of that
+/// limit, so that they cannot crowd out the steps about whole bundles.
 fn newest_steps(steps: Vec<BundleStep>) -> Vec<BundleStep> {
     let mut file_read_quota = 0..STEPS_MAX / 2;
     let action_of = |step: &BundleStep| {
@@ -243,8 +244,8 @@ fn read_steps(path: &Path) -> io::Result<Vec<BundleStep>> {
 
 fn append_step(path: &Path, step: BundleStep) -> io::Result<()> {
     let mut steps = match read_steps(path) {
-        // A damaged file must not block new events. Rename it, because a person may still be able
-        // to read it.
+        // A damaged file must not block new steps. Rename it, because a person may still be able to
+        // read it.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!(%error, "the list of unaudited steps is damaged, and is renamed to unaudited.damaged");
             fs::rename(path, path.with_extension("damaged")).map(|()| Vec::new())?

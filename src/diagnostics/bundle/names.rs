@@ -17,9 +17,8 @@ use ringfort_proto::resource::{USERS_LABEL, VISITORS_LABEL};
 /// Names shorter than this are not hidden within a text, because they would also match ordinary
 /// words.
 const NAME_BYTES_MIN: usize = 2;
-/// The common words of Ringfort's messages. A customer may use one as a name, such as a bucket
-/// `backup`. That name is hidden only where the context shows that it is a name. All other names
-/// are hidden everywhere.
+/// Words that are common in Ringfort's messages. If a customer uses one as a name, such as a bucket
+/// `backup`, it is hidden only where the context shows that it is a name.
 const COMMON_WORDS: &str = include_str!("words.txt");
 /// The phrases that precede a name in Ringfort's messages. Log lines and old audit records have no
 /// structured list of their names, so the names are found by these phrases.
@@ -98,9 +97,8 @@ impl NameRedactor {
             collect_names(document, &mut known_names);
         }
 
-        // Also take names from the audit log, which remembers removed buckets, tokens and users.
-        // Log lines may still contain those names, often as a plain field value with none of the
-        // `NAME_PREFIXES` before it.
+        // Log lines may name buckets, tokens and users that have since been removed, often without
+        // any of the `NAME_PREFIXES`. Take those names from the audit log.
         for entry in [AuditChain::All, AuditChain::Sessions]
             .into_iter()
             .flat_map(|chain| state.audit_chain(chain).entries())
@@ -122,9 +120,9 @@ impl NameRedactor {
             known_names.extend(hosts_of_urls(&entry.description));
         }
 
-        // The app (the customer's deployed code) calls external servers, whose host names appear in
-        // error messages. Take those names from the state too, because the audit log may already
-        // have dropped the entries with the servers' URLs.
+        // Error messages contain the host names of the external servers that the customer's app
+        // calls. The audit entries with those URLs may have expired, so also read them from the
+        // state.
         known_names.extend(
             state
                 .sections
@@ -165,9 +163,9 @@ impl NameRedactor {
         };
         let text = &pseudonyms.redact_private_spans(text);
 
-        // A token can be limited to certain key prefixes. An audit text lists them after
-        // `TOKEN_AREAS_MARKER`. The end of that list cannot be found reliably, because a prefix may
-        // contain any character and the text may be truncated. So hide everything after the marker.
+        // In an audit text, `TOKEN_AREAS_MARKER` precedes the list of key prefixes that a token may
+        // access. Hide everything after the marker. The end of the list cannot be found reliably,
+        // because a prefix may contain any character and the text may be truncated.
         let Some((before, key_prefixes)) = text.split_once(TOKEN_AREAS_MARKER) else {
             return pseudonyms.redact_names(text);
         };
@@ -237,9 +235,9 @@ fn hosts_of_urls(text: &str) -> impl Iterator<Item = String> {
         .map(str::to_owned)
 }
 
-/// Collects the resource names in alarms and events, and the bucket names in refused requests. The
-/// cluster's state may lack these names, because an alarm or a request can name a resource that
-/// does not exist.
+/// Collects the names in all `resources` and `bucket` fields within `value`. The cluster's state
+/// may lack these names, because an alarm or a refused request can name a resource that does not
+/// exist.
 fn collect_names(value: &Value, names: &mut Vec<String>) {
     if let Some(fields) = value.as_object() {
         let resources = fields

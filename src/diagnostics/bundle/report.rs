@@ -395,10 +395,10 @@ fn machine_table(machine: &Value) -> Table {
 
 /// The charts, as `(label, pointer, down_machine_pointer, divisor)`:
 /// - `pointer` is the JSON pointer to the value in a sample of a responding machine.
-/// - `down_machine_pointer` is the same for the last known samples of a machine that is down.
+/// - `down_machine_pointer` points to the value in a sample of a machine that is down.
 /// - `divisor` converts the value to the unit in the label.
 ///
-/// A pointer is empty if those samples lack the value.
+/// An empty pointer means that this kind of sample lacks the value.
 const CHART_SPECS: [(&str, &str, &str, f64); 5] = [
     ("requests a second", "/requests_per_s", "", 1.0),
     ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),

@@ -1,7 +1,8 @@
 //! Builds crash reports. A report has the kind of exit, its reason as text, and the *crash
-//! context*: the process's last log lines, events and panic. The process records the context in the
-//! *crash buffer*, a region of shared memory. Its parent, the supervisor, reads that buffer after
-//! the crash.
+//! context*: the process's last log lines, events and panic.
+//!
+//! The process records the context in the *crash buffer*, a region of shared memory. The
+//! supervisor, its parent process, reads that buffer after the crash.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
@@ -24,8 +25,7 @@ const SIGABRT: i32 = 6;
 /// The kernel sends this signal to a process that uses too much memory.
 const SIGKILL: i32 = 9;
 
-/// A report includes this phrase if the OOM killer, the usual sender of `SIGKILL`, has been ruled
-/// out.
+/// The report of a `SIGKILL` includes this phrase if the OOM killer is known not to have sent it.
 pub const NO_OOM_KILL: &str = "the kernel killed no process for memory in that time";
 
 /// A shortened report (see [`shorten`]) keeps this many log lines, which take at most 16 KiB.
@@ -171,8 +171,8 @@ impl ExitDetails<'_> {
         };
 
         // If a file size limit explains the I/O error, do not quote the last logged error, which
-        // may be stale. The crash buffer is a file too, so the limit may have kept the newest log
-        // lines out of it.
+        // may be stale. The limit also applies to the crash buffer, so the buffer may lack the
+        // newest lines.
         if let Some(limit_note) = file_size::explain_failed_writes(self.file_size_limit)
             && code == i32::from(Exit::Io.code())
         {

@@ -1,7 +1,6 @@
-//! The crash sender is a short-lived process that runs after the worker process (the server itself)
-//! has died. It reads a crash report from standard input, and sends the report to other nodes. It
-//! does not lock the data directory. The only files that it reads there are the node's identity and
-//! the peer list.
+//! The crash sender, a short-lived process that runs after the server's worker process has died. It
+//! reads a crash report from standard input and sends it to other nodes. It does not lock the data
+//! directory, and reads only the node's identity and the peer list there.
 
 use std::io::Read;
 use std::path::Path;

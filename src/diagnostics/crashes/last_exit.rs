@@ -15,8 +15,8 @@ use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::facts::CrashCause;
 use ringfort_runtime::worker;
 
-/// How long a starting node waits for its supervisor (the parent process) to report how the
-/// previous run ended. The wait lasts a few of the supervisor's polling intervals.
+/// How long a starting node waits for the supervisor, its parent process, to store the crash report
+/// of the previous run. This spans several `SUPERVISOR_TICK` intervals.
 const CRASH_REPORT_WAIT: Duration = Duration::from_secs(1);
 
 impl Timeline {

@@ -1,9 +1,8 @@
-//! Sends peers a crash report when this node refuses to start, for example because its
-//! configuration is invalid. Such a refusal happens before the worker process (the server itself)
-//! runs. The report contains the error message that is printed to the terminal.
+//! Sends peers a crash report about a *refused start*: a fatal startup error, such as an invalid
+//! configuration. The report contains the error message that is printed to the terminal.
 //!
-//! A service manager retries the start every few seconds, so repeats are suppressed: each reason is
-//! reported only once per `REFUSAL_REPORT_INTERVAL`.
+//! A service manager retries the start every few seconds, so repeats are suppressed for
+//! `REFUSAL_REPORT_INTERVAL`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -20,13 +19,13 @@ use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::{data_dir, identity};
 
-/// A refusal with the same reason is not reported again within this time. Repeats would crowd out
-/// all other reports.
+/// Repeats of a refused start are suppressed for this long. They would otherwise crowd out all
+/// other reports.
 const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Reports the refused start to peers if the data directory has an identity and a peer list. Does
 /// nothing if another process has locked the directory, because the node is then already running.
-/// Returns within [`CRASH_SEND_TIMEOUT`].
+/// Sending times out after [`CRASH_SEND_TIMEOUT`].
 pub async fn report_refused_start(data_path: &Path, exit: Exit, message: &str) {
     if let Some(report) = build_report(data_path, exit, message) {
         deliver_report(data_path, report).await;
@@ -93,9 +92,9 @@ fn may_report(data_path: &Path) -> bool {
 
 /// Stores the report if possible, and returns the report to send.
 ///
-/// A repeat is not stored. A report is a repeat if an earlier one with the same cause was stored
-/// within [`REFUSAL_REPORT_INTERVAL`], and the node has not run since. The earlier report is then
-/// returned, or `None` if it was already delivered.
+/// A report is a repeat if one with the same fingerprint was stored within
+/// [`REFUSAL_REPORT_INTERVAL`], and the node has not run since. A repeat is not stored. Instead,
+/// this returns the earlier report, or `None` if that one was already delivered.
 fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
     let crash_dir = CrashReportDir::in_data_dir(data_path);
 
@@ -138,9 +137,9 @@ fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
         return Some(report);
     }
 
-    // The report could not be stored, so this node will not recognize a repeat. Give all repeats
-    // the same id, so that the peers deduplicate them. Derive the id from the reason, the time of
-    // the last run and the current `REFUSAL_REPORT_INTERVAL` period.
+    // The report was not stored, so this node cannot recognize a repeat. Give all repeats the same
+    // id, so that the peers deduplicate them. The id depends only on the node, the reason, the time
+    // of the last run and the current `REFUSAL_REPORT_INTERVAL` period.
     let interval_ms = time::millis(REFUSAL_REPORT_INTERVAL);
     let modified_s = peer_list_metadata.mtime().to_le_bytes();
     let modified_subsec_ns = peer_list_metadata.mtime_nsec().to_le_bytes();

@@ -43,9 +43,8 @@ impl CrashReports {
         self.save_repeat_counts(Duration::ZERO).await;
     }
 
-    /// Saves each report whose count has changed, and marks it for delivery to peers. A report is
-    /// saved at most once per `interval`. The exception is a final count (one that can no longer
-    /// rise), which is saved at once.
+    /// Saves each report whose count has changed, and marks it for delivery to peers. While a count
+    /// can still rise, its report is saved at most once per `interval`.
     pub(super) async fn save_repeat_counts(&self, interval: Duration) {
         let mut reports_to_save = Vec::new();
         self.tracked_repeats.lock().retain(|id, tracked| {
@@ -105,8 +104,8 @@ fn save_repeat_count(
     repeats: u64,
     last_repeat_ms: u64,
 ) -> io::Result<()> {
-    // The report may have been deleted to make room for newer ones. Do not store it again in that
-    // case.
+    // If the report was stored before but is now missing, it was evicted to make room for newer
+    // ones. Do not store it again.
     let Some(report) = crash_dir.read(id)?.or(unsaved_report) else {
         return Ok(());
     };

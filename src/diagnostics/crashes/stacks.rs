@@ -1,11 +1,13 @@
-//! Produces backtraces of a worker process (the server itself) that hangs or gets a fatal signal.
-//! The worker's signal handler copies registers and raw stack memory into the *stack buffer*, a
-//! sparse in-memory file. The worker's parent process, the supervisor, unwinds these snapshots. A
-//! snapshot may hold customer data, so this module returns only function names and thread names.
-//! ADR 49 explains the design.
+//! Produces backtraces of the server's worker process when it hangs or gets a fatal signal. ADR 49
+//! explains the design.
 //!
-//! The app (the customer's deployed code) runs in a child process of the worker. That child does
-//! not use the stack buffer. It sends its snapshot to the worker as a [`StackCopy`].
+//! The worker's signal handler writes a *snapshot* of a thread's registers and raw stack memory to
+//! the *stack buffer*, a sparse in-memory file. The supervisor, the worker's parent process,
+//! unwinds the snapshots. They may hold customer data, so this module returns only function names
+//! and thread names.
+//!
+//! The customer's app runs in a child process of the worker. That child does not use the stack
+//! buffer, but sends its snapshot to the worker as a [`StackCopy`].
 //!
 //! The buffer has one slot per snapshot, with this layout:
 //!
@@ -32,9 +34,9 @@ mod handler;
 mod tests;
 mod unwind;
 
-/// The environment variable with the stack buffer's file descriptor. Its name must not start with
-/// `RINGFORT_`, the prefix of settings. During an upgrade, the new binary inherits the environment,
-/// and its configuration check would report such a name as an unknown setting.
+/// The environment variable with the stack buffer's file descriptor. The leading underscore avoids
+/// the prefix of settings, `RINGFORT_`. Without it, a new binary that inherits the environment
+/// during an upgrade would report an unknown setting.
 pub const STACK_BUFFER_FD_ENV: &str = "_RINGFORT_STACKS";
 
 /// The name of the async runtime's threads.
@@ -267,10 +269,11 @@ impl Backtrace {
     }
 }
 
-/// Finishes a report and adds `backtrace`. The backtrace is excluded from the fingerprint (the hash
-/// that groups reports by cause), because one cause can produce many backtraces. A signal can
-/// interrupt a loop at any instruction, and corrupt memory can fault anywhere. Each variant would
-/// get a new fingerprint, and each new fingerprint triggers an email.
+/// Finalizes a report and adds `backtrace`, without letting it affect the report's fingerprint.
+///
+/// The fingerprint groups reports by cause, and each new one triggers an email. One cause can
+/// produce many backtraces: a signal can interrupt a loop at any instruction, and corrupt memory
+/// can cause a fault anywhere.
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
     let Some(Backtrace {
         thread,
@@ -401,12 +404,10 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     backtrace
 }
 
-/// A sort key that puts the likely cause of a hang first.
-///
-/// Hung threads sort before all others. During a hang no async task has been polled for seconds, so
-/// every runtime thread counts as hung, unless it is idle (asleep with no Ringfort function on its
-/// stack). Threads that spin or wait for a disk sort before sleeping ones, because they probably
-/// block the sleeping ones.
+/// A sort key that puts the likely cause of a hang first:
+/// 1. Hung threads precede all others. No async task has been polled for seconds, so every runtime
+///    thread that is not idle counts as hung.
+/// 2. Threads that spin or wait for a disk precede sleeping ones, which they probably block.
 fn hang_rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
     let is_idle = is_asleep

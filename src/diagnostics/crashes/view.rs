@@ -97,8 +97,8 @@ impl CrashReports {
         };
 
         let local_reports = self.local_reports_since(since_ms);
-        // Query the other nodes only in a large cluster. Each report is stored on its own node and
-        // on `CRASH_REPORT_COPIES` peers, so in a small cluster every node has every report.
+        // Each report is stored on its own node and on `CRASH_REPORT_COPIES` peers. Query the other
+        // nodes only if the cluster has more nodes than that.
         let reports = if self.control.node_names().len() > CRASH_REPORT_COPIES + 1 {
             self.cluster
                 .query_all(

@@ -1,6 +1,6 @@
-//! Reports a crash that ended both the worker process (the server itself) and its parent, the
-//! supervisor. The supervisor's own parent, the launcher, creates the report. The launcher knows
-//! only the supervisor's exit status and output.
+//! Reports a crash that ended both the server's worker process and its parent, the supervisor. This
+//! code runs in the launcher, the supervisor's parent, which knows only the supervisor's exit
+//! status and output.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;

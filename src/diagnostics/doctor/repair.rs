@@ -1,6 +1,7 @@
 //! Implements `ringfort doctor --accept-loss`, which repairs the data directory of a stopped node
-//! and discards what is unreadable. If the node is a cluster member, it later resyncs the lost data
-//! from its peers (a refill). Every step can be interrupted and repeated.
+//! and discards what is unreadable. Every step can be interrupted and repeated.
+//!
+//! A cluster member later resyncs the lost data from its peers, which is called a *refill*.
 
 use std::io;
 use std::path::Path;
@@ -56,15 +57,13 @@ pub async fn accept_loss<T>(
     repair_control_journal(&dir, &identity, &mut pending_report)?;
     let (state, _) = recover::read_state(&dir.subdir("control")).map_err(to_offline_error)?;
 
-    // Prepare for the data loss before `repair_store`, which may be interrupted after it has
-    // dropped data:
-    // - A cluster member records that it needs a refill.
-    // - A standalone node invalidates the fencing tokens of all locks, because the latest tokens
-    //   may be lost. A stopped member cannot do that without a Raft majority, so its refill does it
-    //   later if necessary.
+    // `repair_store` may be interrupted after it has dropped data, so prepare for the loss first. A
+    // cluster member records that it needs a refill.
     let is_member = !state.layout.co_owners_of(identity.node).is_empty();
     let has_lost_data = examination.checks.iter().any(indicates_data_loss);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
+    // The latest fencing tokens may be among the lost data. Only a standalone node can invalidate
+    // them now. A member needs a Raft majority for that, so its refill does it later if necessary.
     if !is_member && has_lost_data {
         invalidate_fencing_tokens(&dir, identity.node)
             .await
@@ -274,9 +273,8 @@ async fn open_raft_group(dir: &DataDir, node: NodeId) -> Result<Group, RaftGroup
     Ok(open_result?.0)
 }
 
-/// Invalidates the fencing tokens of all register buckets (buckets of locks). Each new holder of a
-/// lock must get a higher token. If the repair drops a lock's latest token, the lock could
-/// otherwise issue the same token to a second holder.
+/// Invalidates the fencing tokens of all register buckets, which hold locks. Without this, a lock
+/// whose latest token is dropped by the repair could issue that token again to another holder.
 async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), RaftGroupError> {
     let group = open_raft_group(dir, node).await?;
     let state = group.state();

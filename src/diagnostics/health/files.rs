@@ -45,8 +45,8 @@ impl DiskMonitor {
             health.missing_file = missing_file;
             self.store.set_files_missing(health.would_lose_writes());
             drop(health);
-            // Request a checkpoint (a durable save of the index). The next start then needs no
-            // journal segments for the writes that the index already contains.
+            // Checkpoint the index, so that the next start does not need the journal segments whose
+            // writes the index has already applied.
             self.store.index_progress().request_checkpoint();
         }
     }

@@ -43,8 +43,8 @@ const HOUR_SAMPLES_MAX: usize = 720;
 /// loses at most this much of the charts.
 const HISTORY_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 const FINE_SAMPLES_PER_MINUTE: usize = 12;
-/// The shortest history that allows a forecast of disk usage. The journal preallocates its segment
-/// files, and in a shorter history one such allocation would look like steady growth.
+/// The shortest history that allows a forecast of disk usage. In a shorter one, the preallocation
+/// of a single journal segment would look like steady growth.
 const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
 /// How much history a disk forecast uses. The last few hours are a better predictor than a whole
 /// day.
@@ -263,9 +263,8 @@ impl SampleBuffers {
     /// Merges the one-minute samples of the newest hour.
     fn last_hour(&self) -> Option<Sample> {
         let newest_hour = hour_number(self.minute_samples.back()?);
-        // Take only this hour's samples at the end of the buffer. After a clock jump, the same hour
-        // can also appear earlier in the buffer, but those samples are already part of a one-hour
-        // sample.
+        // Take only the consecutive samples at the end of the buffer. After a clock jump, earlier
+        // samples may have the same hour, but they are already part of a one-hour sample.
         let start_index = self
             .minute_samples
             .iter()

@@ -38,8 +38,8 @@ use ringfort_runtime::worker::{Wake, Worker};
 /// The number of steps between two saves. A crash may lose these five minutes.
 const SAVE_EVERY_STEPS: u64 = 30;
 
-/// How many steps (half an hour) pass before `extremes` begins a new period. `extremes` lists the
-/// slowest requests and the busiest keys of the current and the previous period.
+/// The number of steps in one half-hour period. The slowest requests and the busiest keys
+/// (`extremes`) are kept for the current and the previous period.
 const EXTREMES_PERIOD_STEPS: u64 = 180;
 
 /// The timeout for fetching a peer's history, which may be several megabytes in size.
@@ -110,9 +110,9 @@ impl Trends {
         }
     }
 
-    /// Returns one part of this machine's history. The counts and the durations are each split into
-    /// [`HISTORY_PARTS`] parts, so that a part fits into a network frame. The parts of the counts
-    /// are numbered first, followed by those of the durations.
+    /// Returns one part of this machine's history, which is split so that each part fits into a
+    /// network frame. The first [`HISTORY_PARTS`] part numbers select counts, and the next
+    /// `HISTORY_PARTS` select durations.
     pub fn history_part(&self, part_number: u8) -> History {
         match part_number.checked_sub(HISTORY_PARTS) {
             Some(part_number) => self.durations.lock().part(part_number),

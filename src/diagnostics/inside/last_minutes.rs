@@ -1,8 +1,8 @@
 //! Reconstructs the last minutes of an unresponsive node: its metrics (`figures`), the end of its
 //! log and event timeline, and its crash reports. Any node can do this on request.
 //!
-//! The data comes from the node's black box, its directory of diagnostic files. Other nodes store
-//! copies of that directory.
+//! The data comes from the node's *black box*: the copies of its logs and crash reports that other
+//! nodes store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,8 +58,7 @@ pub enum InsideView {
 pub struct ThereView {
     #[serde(flatten)]
     pub inside: Inside,
-    /// Which nodes store a copy of this node's diagnostic files (its black box), and whose black
-    /// boxes this node stores.
+    /// The copies of this node's logs on other nodes, and its copies of other nodes' logs.
     pub boxes: BoxesView,
 }
 
@@ -100,7 +99,7 @@ pub struct LookView {
 /// it does not.
 #[derive(Debug, Clone, Default)]
 pub struct BlackBoxRecords {
-    /// Which nodes store a copy of the node's black box, and whose black boxes the node stores.
+    /// The copies of the node's logs on other nodes, and its copies of other nodes' logs.
     pub boxes: BoxesView,
     /// The node's last minutes, if it does not respond.
     pub last_minutes: Option<LastView>,

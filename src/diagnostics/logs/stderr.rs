@@ -69,9 +69,10 @@ impl StderrWriter {
         }
     }
 
-    /// Writes `line`, which must end with a newline. Returns false if the line was dropped. Waits
-    /// briefly for a slow reader, unless the previous line was dropped. After dropped lines, the
-    /// next successful write first reports their number.
+    /// Writes `line`, which must end with a newline. Returns false if the line was dropped because
+    /// the reader is too slow. The next successful write first reports how many lines were dropped.
+    ///
+    /// Waits briefly for a slow reader, unless the previous line was dropped.
     pub(super) fn write_line(&mut self, line: &str) -> bool {
         let mut text = if self.is_mid_line {
             "\n".to_owned()

@@ -159,9 +159,8 @@ impl Mailer {
             .map_err(|error| NodeError::Unprocessable(error.to_string()))
     }
 
-    /// Queues the mails for a bundle. The bundle's findings are the mail text, and its file is
-    /// attached, split over several mails if needed. With `only_part`, queues only the part with
-    /// that number.
+    /// Queues a support bundle as a mail attachment, split over several mails if it is too large
+    /// for one. With `only_part`, queues only the part with that number.
     pub(crate) async fn mail_bundle(
         &self,
         caller: &Caller,
@@ -274,9 +273,8 @@ impl Mailer {
             .retain(|_, (_, bundle_id)| self.bundles.get(bundle_id).is_ok());
     }
 
-    /// Queues the digest mails that are due. The hosted app (the customer's deployed code) can
-    /// define its own alarms. Each digest covers one of these alarms, and lists the app's object
-    /// instances that have raised it.
+    /// Queues the digests that are due. A digest is a mail about the objects of the hosted app that
+    /// have newly raised one app-defined alarm.
     async fn queue_digests(
         &self,
         options: &MailOptions,
@@ -420,8 +418,8 @@ impl Mailer {
         Ok(())
     }
 
-    /// Queues one mail for each distinct cause of this machine's crashes. A machine that stays down
-    /// after a crash cannot send this mail. The other machines then raise an alarm that it is down.
+    /// Queues one mail for each distinct cause of this machine's crashes. A machine that does not
+    /// restart sends no such mail, but its peers raise an alarm that it is down.
     async fn mail_crashes(
         &self,
         options: &MailOptions,

@@ -44,22 +44,21 @@ const BATCH_ENTRIES_MAX: usize = 5000;
 /// The maximum number of audit entries in one connection after a failure. It is lower than
 /// [`BATCH_ENTRIES_MAX`], so that even a slow server can finish a batch.
 const RETRY_BATCH_ENTRIES_MAX: usize = 500;
-/// After a failure, entries that were confirmed at most this long ago are sent again. A server that
-/// crashes may lose the messages that it has recently read.
+/// After a failure, the last confirmed batch is sent again, along with those confirmed up to this
+/// long before it. A server that crashes may lose the messages that it has recently read.
 const RESEND_WINDOW: Duration = Duration::from_secs(60);
 /// The limit on alarm messages that wait for the server. While the limit is reached, no further
 /// messages about raised or cleared alarms are queued.
 const PENDING_ALARMS_MAX: usize = 1000;
 /// The file that stores the [`Cursor`]. Without this file, the whole audit log is sent.
 ///
-/// The first line is `URL SEQ HASH [RESEND_FROM]`: the server's URL, and the last entry of the main
-/// chain that the server has read. `RESEND_FROM` is the value of the setting `syslog_resend_from`.
-/// It is stored so that each value causes only one resend. The second line is `SEQ HASH` for the
-/// `sessions` chain.
+/// The first line is `URL SEQ HASH [RESEND_FROM]`: the server's URL, the main chain's last
+/// confirmed entry, and the value of the setting `syslog_resend_from`. That value is stored so that
+/// it causes only one resend. The second line is `SEQ HASH` for the `sessions` chain.
 const CURSOR_FILE: &str = "identity/syslog";
 
-/// The last sent entry of the chains `all` and `sessions`. A third chain records access changes. It
-/// is not sent, because it only repeats entries of `all`.
+/// The last sent entry of each chain that goes to syslog. The chain of access changes is not sent,
+/// because it only repeats entries of `all`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Cursor {
     all: Anchor,
@@ -100,9 +99,8 @@ pub struct Syslog {
     sent_entry_count: AtomicU64,
 }
 
-/// Returns the sequence number after which sending continues. A disaster recovery of the Raft group
-/// may have removed the last sent entry, or reused its number for another entry. In that case this
-/// returns 0, so that everything is sent again.
+/// Returns the sequence number after which sending continues. Returns 0, to resend everything, if a
+/// disaster recovery of the Raft group has removed or replaced the entry `last_sent`.
 fn resume_after(audit: &AuditLog, last_sent: Anchor) -> u64 {
     let is_replaced = audit
         .entries()

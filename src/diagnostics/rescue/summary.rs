@@ -33,8 +33,8 @@ use ringfort_store::{data_dir, identity, slots, space};
 
 /// The number of log lines in the overview.
 const LOG_LINES_SHOWN: usize = 20;
-/// How many log lines are read to find the [`LOG_LINES_SHOWN`] lines of the overview. The number is
-/// high, because under load most lines may be about refused requests, and such repeats are skipped.
+/// How many log lines are read to find the [`LOG_LINES_SHOWN`] lines of the overview. It is high
+/// because repetitive lines are skipped, and under load most lines may be repetitive.
 const LOG_LINES_SCANNED: usize = 4096;
 /// The free space that the node needs to start, for a journal segment and some index files. On a
 /// small disk, the requirement is capped at a twentieth of the disk's size.
@@ -174,9 +174,8 @@ impl StoppedNodeDir {
             .and_then(|last_exit| last_exit.crash_id.as_deref())
             .unwrap_or("ID");
         let name = identity.map(|identity| identity.name).unwrap_or_default();
-        // The commands in the advice contain the placeholders `ID` (of the crash report) and `NAME`
-        // (of the node). No command uses these two words for anything else, so it is safe to
-        // replace them wherever they are whole words.
+        // In the advice's commands, the words `ID` and `NAME` always stand for the crash report's
+        // id and the node's name.
         let fill_placeholders = |command: &str| {
             let fill_word = |word| match word {
                 "ID" => report_id,
@@ -378,9 +377,9 @@ impl StoppedNodeDir {
         }
     }
 
-    /// Returns the last lines of the log, oldest first. Repetitive lines, such as those about
-    /// refused requests, would crowd out all others under load. So only the last line of each
-    /// repetitive kind is shown.
+    /// Returns the last lines of the log, oldest first. Of each kind of repetitive line, such as
+    /// those about refused requests, only the last is included. Otherwise they would crowd out all
+    /// other lines under load.
     fn log_tail(&self, node_name: &str) -> Vec<String> {
         let query = PageQuery {
             lines_max: LOG_LINES_SCANNED,
@@ -393,9 +392,8 @@ impl StoppedNodeDir {
 
         let mut seen_kinds = BTreeSet::new();
         let is_shown = |record: &LogRecord| {
-            // A line's kind is its `problem` or `place` field. In a line about a refused request,
-            // `problem` is the error code. In a line about rate-limited logging, `place` is the
-            // call site. Lines with neither field are always shown.
+            // A line's kind is the error code of a refused request (`problem`), or the call site
+            // whose logging was rate-limited (`place`). Lines with neither field are always shown.
             let kind = record
                 .fields
                 .get("problem")

@@ -1,6 +1,6 @@
-//! Measures the serialized size (`PieceSize`) of each component of the replicated Raft [`State`]. A
-//! component is a category that operators see, such as "users" or "buckets". The state consists of
-//! fixed fields and of optional [`Sections`]. A section that has its default value is not stored.
+//! Measures the serialized size of each component of the replicated Raft [`State`], such as "users"
+//! or "buckets". A component's data may be in the state's fixed fields, in its optional
+//! [`Sections`], or in both.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! The run marker is a file that exists while a node runs. The supervisor (the parent process)
-//! writes it whenever a worker (the server process) has locked the data directory. The supervisor
-//! removes it after a clean stop, or after reporting a crash. So if the marker already exists at
-//! startup, both processes died together, as in a power loss.
+//! The run marker is a file that exists while a node runs. The supervisor writes it once its child,
+//! the worker, has locked the data directory. It removes the marker after a clean stop, or after
+//! reporting a crash. So a marker that exists at startup means that both processes died together,
+//! as in a power loss.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -128,7 +128,7 @@ impl RunMarker {
 }
 
 /// Returns when the node last wrote its metrics (every ten seconds) or its event timeline. The text
-/// log is ignored, because even a worker that refuses to start writes to it.
+/// log is ignored, because even a worker that fails at startup writes to it.
 fn last_activity_ms(data_dir: &Path) -> Option<u64> {
     let last_line = |log_dir: &str| {
         logs::reader(data_dir.join(blackbox::BLACKBOX_DIR).join(log_dir))

@@ -1,8 +1,7 @@
 //! Supervises the rescue console. If the worker (the server process) fails at every start, the
-//! console runs in its place and shows operators what went wrong. After a timeout, at an operator's
-//! request or on SIGHUP, the supervisor stops the console and retries the worker. A failed console
-//! is restarted with the same backoff as a worker. Console failures do not prevent the worker's
-//! retry.
+//! console runs in its place and shows operators what went wrong. The supervisor stops the console
+//! and retries the worker after a timeout, at an operator's request or on SIGHUP. Until then, it
+//! restarts a failed console with the same backoff as a worker.
 
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};

@@ -29,8 +29,8 @@ use ringfort_store::{data_dir, identity, space};
 /// How long a worker may take to exit after SIGABRT, before it gets SIGKILL.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The worker's resource use is sampled once in this many ticks, so every two seconds. A tick is
-/// one call of [`WatchedWorker::check`], which the supervisor makes every 250 ms.
+/// The number of ticks between samples of the worker's resource use. The supervisor calls
+/// [`WatchedWorker::check`] once per tick, every 250 ms.
 const RESOURCE_SAMPLE_TICKS: u32 = 8;
 
 /// The supervisor's record of a worker's last unclean exit.
@@ -248,9 +248,9 @@ impl WatchedWorker {
         None
     }
 
-    /// Returns the report about a hung worker, only once. Returns `None` until the worker has been
-    /// aborted. The caller sends the report to peers immediately, because a worker that is blocked
-    /// in disk I/O might not exit for a long time. This function does no disk I/O.
+    /// Returns the report about a hung worker on the first call after the worker was aborted. It
+    /// does no disk I/O, and does not wait for the worker's exit, which a hung disk can delay for a
+    /// long time.
     pub(super) fn hang_report(&mut self) -> Option<Report> {
         if self.aborted_at.is_none() || self.hang_report.is_some() {
             return None;
@@ -315,7 +315,8 @@ impl WatchedWorker {
         self.started_at.elapsed()
     }
 
-    /// Writes and syncs the report if `may_write` is set, and returns the record of the exit.
+    /// Returns the record of the exit. If `may_write` is set, stores the report on disk and marks
+    /// it for sending to peers.
     pub(super) fn store_report(&self, report: Report, may_write: bool) -> UncleanExit {
         let report_dir = CrashReportDir::in_data_dir(&self.data_dir);
         let mut stored_id = None;

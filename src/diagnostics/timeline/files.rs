@@ -1,7 +1,9 @@
-//! Records the replacement or deletion of a stored file in the timeline (the cluster's history of
-//! events), because such a change may explain a later problem. A change is recorded in two cases: a
-//! person made it, or the file's bucket is readable by a fleet (a named group of client devices). A
-//! change that a device makes is never recorded.
+//! Records the replacement or deletion of a stored file in the cluster's event timeline, because
+//! such a change may explain a later problem.
+//!
+//! A change is recorded if a person made it, or if a fleet (a named group of client devices) can
+//! read the file's bucket. A token with operator rights counts as a person. Changes made by devices
+//! are never recorded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -14,8 +14,8 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
 pub const SETTING_EFFECT_DELAY_MS: u64 = 3_600_000;
-/// The maximum time from a change with immediate effect to a problem that is linked to it. Applies
-/// if the start of the problem is known only roughly.
+/// If a problem's start is known only roughly, a change with immediate effect is linked to it only
+/// if the change came at most this long before.
 const INEXACT_ONSET_WINDOW_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in the sampled request counts.
 const PROPAGATION_MS: u64 = 5_000;
@@ -142,8 +142,7 @@ impl Suspects {
     }
 }
 
-/// Whether a change is a pause of tasks (and of nothing else) that no later change has resumed.
-/// `changed_at` and `facts` describe the change.
+/// Whether the change made at `changed_at` paused only tasks, and no later change has resumed them.
 fn is_unresumed_task_pause(
     history: &[SuspectChange],
     changed_at: &str,

@@ -1,10 +1,9 @@
 //! Explicitly invalidates (drops) a cached result, together with all tickets issued for it so far.
 //! A ticket is a signed permission to store the result.
 //!
-//! An invalidation first writes a marker (a record of the invalidation), and then deletes the
-//! result. This may race with a caller that stores the result. So that caller checks the marker
-//! before its write, and again afterwards. If the second check finds a new marker, the caller
-//! deletes the result itself. If it finds none, the invalidation's delete is still to come, and
+//! An invalidation first writes a marker, and then deletes the result. A caller that stores the
+//! result concurrently checks the marker before and after its write. If it finds a new marker after
+//! the write, it deletes the result itself. Otherwise the invalidation's delete comes later and
 //! removes the result.
 
 use super::{Cache, CacheQuery, ComputationBasis};
@@ -35,9 +34,9 @@ impl Cache {
         }
     }
 
-    /// Returns the marker bucket to use for the results in `bucket`, or `None` if there is none.
-    /// Reading or writing a marker needs a majority of replicas. A bucket with `r + w ≤ n` is meant
-    /// to work without a majority, so it uses no markers.
+    /// Returns the bucket that holds the markers for the results in `bucket`, if it exists. Returns
+    /// `None` if `bucket` has `r + w ≤ n`: such a bucket is meant to work without a majority of
+    /// replicas, and markers need one.
     fn marker_bucket(&self, bucket: &str) -> Option<Bucket> {
         let state = self.control.state();
         let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;
@@ -65,7 +64,8 @@ impl Cache {
         )))
     }
 
-    /// Returns whether the result was invalidated after `basis` was read.
+    /// Returns whether the result was invalidated after `basis` was read. Fails with `Busy` if
+    /// `basis` used a marker, but this node finds no marker bucket to use.
     pub(super) async fn was_invalidated(
         &self,
         query: &CacheQuery,

@@ -1,6 +1,6 @@
 //! Leases ensure that only one caller at a time computes a missing cache result. A lease is managed
-//! by the first reachable owner (replica) of the result's key. On each node, the callers that wait
-//! for the result form a queue. Only the caller at the front of the queue polls the managing owner.
+//! by the first reachable replica of the result's key. On each node, the callers that wait for the
+//! result form a queue, and only the caller at its front polls that replica.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::error::NodeError;
 
 /// How long the node that manages a lease may delay its response to [`LeaseAction::Await`]. The
-/// delay is limited so that the waiting caller regularly repeats its lookup. The lookup notices an
-/// expired lease, and a change in the keys from which the result is computed.
+/// waiting caller then repeats its lookup, to notice an expired lease or a change in the keys from
+/// which the result is computed.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The callers on this node that wait for one computation.
@@ -79,8 +79,9 @@ impl Cache {
         is_free
     }
 
-    /// Sends a lease request to the first owner that responds, and returns whether the lease was
-    /// free. Owners do not share their leases, so after a failover a result may be computed twice.
+    /// Sends a lease request to the first replica that responds, and returns whether the lease was
+    /// free. Replicas do not share their leases, so after a failover a result may be computed
+    /// twice.
     pub(super) async fn request_lease(
         &self,
         query: &CacheQuery,
@@ -121,8 +122,8 @@ impl Cache {
             .await;
     }
 
-    /// Waits until the result is stored, or until this caller acquires the lease. With the lease,
-    /// the caller gets a *ticket*: a signed token that lets it store the result. Returns
+    /// Waits until the result is stored or the lease is free. In the second case, a caller with
+    /// write access acquires the lease and gets a ticket to store the result. Returns
     /// [`Lookup::Computing`] on timeout.
     pub async fn wait_for_result(
         &self,

@@ -2,9 +2,9 @@
 //! each node saves that version's start time to disk. This time is the *served watermark*, and it
 //! stops the node from serving an older version after a restart with a wrong clock.
 //!
-//! The Raft leader also *seals* the version history up to the new version's start time, so that
-//! this part of the history can no longer change. The leader then *archives* the bodies (contents)
-//! of old versions, by moving them from the Raft-replicated control state to an internal bucket.
+//! The Raft leader also *seals* the history up to the new version's start time, which makes that
+//! part final. It then *archives* the bodies of old versions: it moves them from the
+//! Raft-replicated control state to an internal bucket.
 //!
 //! No timer runs while there is nothing to seal or archive.
 

@@ -134,10 +134,10 @@ impl DocumentService {
             .collect()
     }
 
-    /// Returns the time for selecting the version to show as current. Normally that is the result
-    /// of `now_ms`. But calling `now_ms` with a wrong clock could switch this node to a future
-    /// version for good. So until the peers' clocks are known, this function returns
-    /// `sealed_until_ms`, the time up to which the version history is final.
+    /// Returns the time that selects which version is shown as current. Until this node has
+    /// compared its clock with its peers' clocks, that is `sealed_until_ms`, up to which the
+    /// version history is final. Calling `now_ms` sooner would be unsafe: with a wrong clock, it
+    /// could switch this node to a future version permanently.
     fn display_time_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
         if self.cluster.has_waited_for_clocks() {
             self.now_ms(documents)
@@ -190,7 +190,8 @@ impl DocumentService {
     }
 
     /// Returns a unified diff of two versions. The new version defaults to the highest-numbered
-    /// version that is not cancelled. The old version defaults to the new version's predecessor.
+    /// version that is not cancelled. The old version defaults to the one that the new version
+    /// replaces.
     pub async fn diff(
         &self,
         caller: &Caller,

@@ -22,8 +22,8 @@ const ACTIVITY: &str = "collecting chunks";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The base delay before a failed or incomplete collection is retried.
 const RETRY_DELAY_BASE: Duration = Duration::from_secs(10);
-/// A cooldown is added to the retry delay: the last attempt's duration times this factor. There is
-/// no cooldown while disk space is low.
+/// The retry delay is extended by a cooldown, which is this many times the duration of the last
+/// attempt. There is no cooldown while disk space is low.
 const COOLDOWN_FACTOR: u32 = 10;
 /// After this many consecutive failures, each further failure doubles the retry delay. Frequent
 /// retries would be wasted: damaged data needs a repair first, and each attempt scans the whole

@@ -104,7 +104,7 @@ impl Files {
 }
 
 impl Download {
-    /// Sets a snapshot as the fallback for chunks that were deleted after the snapshot was taken.
+    /// Makes the download read a chunk from `snapshot` if the chunk has since been deleted.
     #[must_use]
     pub fn with_snapshot(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
         Self {

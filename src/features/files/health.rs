@@ -19,7 +19,7 @@ use ringfort_runtime::telemetry::Gauge;
 /// cleanup of old uploads) or the garbage collection of chunks. The threshold is high enough to
 /// tolerate the restart of another node.
 const FAILURES_FOR_ALARM: u64 = 5;
-/// The most damaged file versions that are tracked. Each costs a read in every sweep.
+/// The maximum number of damaged file versions that are tracked. Each costs a read in every sweep.
 const DAMAGED_VERSIONS_MAX: usize = 64;
 
 /// Counters since the process started, and the current problems.

@@ -40,11 +40,10 @@ const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// partitions.
 const SEARCH_TIME_PER_SWEEP: Duration = Duration::from_secs(50);
 /// A partition with more metadata records than this is scanned at low priority, unless disk space
-/// is low. Such a partition is costly to sweep, because a single upload causes a rescan of all its
-/// records.
+/// is low. Sweeping it is costly, because a single upload causes a rescan of all its records.
 const URGENT_SCAN_ROWS_MAX: u64 = 100;
-/// The most failed deletions that a node queues for a retry. Further failures trigger an orphan
-/// search.
+/// The maximum number of failed deletions that a node queues for a retry. Further failures trigger
+/// an orphan search.
 const PENDING_DELETIONS_MAX: usize = 1024;
 
 /// The state that carries over from one sweep to the next.
@@ -81,7 +80,8 @@ impl Files {
             .collect()
     }
 
-    /// Sweeps all partitions, continuing after failures. Returns the first error.
+    /// Sweeps the partitions that this node replicates, continuing after failures. Returns the
+    /// first error.
     async fn sweep(self: &Arc<Self>, progress: &mut SweepProgress) -> Result<(), NodeError> {
         let buckets = self.all_file_buckets();
         progress.unsearched_partitions.retain(|(bucket_id, _)| {
@@ -165,16 +165,16 @@ impl Files {
             return Ok(());
         }
 
-        // Selects the candidates: the local records with an upload that can expire. Returns
-        // `Some(true)` if an upload has already expired. An undecodable record also gives
-        // `Some(true)`, because the damage may be local. `compare_and_set` below rereads the record
-        // from a quorum, and fails if it is undecodable there too.
+        // Returns `None` if a record has no upload that can expire, and otherwise whether one has
+        // expired.
         let now_ms = self.cluster.earliest_time_ms();
         let check_expiry =
             move |object: &Object| match decode_stored_row(object.live_siblings(0).next()) {
                 Ok(row) => row
                     .has_retained_uploads()
                     .then(|| row.has_expired_uploads(now_ms)),
+                // The damage may be local. Treat the record as expired, so that `compare_and_set`
+                // rereads it from a quorum.
                 Err(_) => Some(true),
             };
 

@@ -31,10 +31,9 @@ use ringfort_runtime::worker;
 /// How long one chunk may take to arrive. This is enough for a link with a third of the bandwidth
 /// of NB-IoT (narrowband cellular).
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a running upload renews its entry in the file's metadata. An entry expires after
-/// `UPLOAD_STALL_TIMEOUT_MS` without a renewal. That is much longer than this interval plus the
-/// longest wait for a chunk (`UPLOAD_STALL_TIMEOUT`), so even a delayed renewal comes well before
-/// the expiry.
+/// How often a running upload renews its entry in the file's metadata. This interval plus the
+/// longest wait for a chunk must stay well below `UPLOAD_STALL_TIMEOUT_MS`, the time after which an
+/// entry expires without a renewal.
 const RENEW_INTERVAL: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -190,8 +189,8 @@ impl Chunker {
 }
 
 impl Upload {
-    /// Stores the body, verifies its size and digests, and commits it. Returns once the upload is
-    /// on disk and is the file's current version.
+    /// Stores the body, verifies its size and digests, and commits it. Returns once the commit is
+    /// durable.
     pub async fn receive(mut self, body: BodyChunks) -> Result<Version, NodeError> {
         Box::pin(self.store_chunks(Chunker {
             body,
@@ -288,9 +287,9 @@ impl Upload {
             .share
             .as_ref()
             .map_or(Ok(()), |share| share.charge_quota(bytes.len() as u64));
-        // Ignore a write quota error on the last chunk. `begin_upload` checked only that the file's
-        // content fits the quota, but the key and a fixed overhead are charged too. A file that
-        // just passed that check would otherwise fail at its very end.
+        // Ignore a write quota error on the last chunk. `begin_upload` checks only the file's size
+        // against the quota, but the key and a fixed overhead are charged too. Without this
+        // exception, a file that barely passed that check would fail at its very end.
         if self.options.expected_size != Some(self.received_bytes + bytes.len() as u64) {
             charge_result?;
         }

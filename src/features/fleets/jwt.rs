@@ -20,8 +20,8 @@ use ringfort_base::codec;
 use ringfort_proto::access::fleet::{self, Device, InvalidDeviceId, PublicKey};
 use ringfort_proto::control::State;
 
-/// The audience that is valid at every site (cluster). A token's optional `aud` claim must contain
-/// either this value, or `ringfort:SITE` for a specific site (RFC 7519 §4.1.3).
+/// The audience that makes a token valid at every site (cluster). A token's optional `aud` claim
+/// must contain either this value, or `ringfort:SITE` for a specific site (RFC 7519 §4.1.3).
 const AUDIENCE: &str = "ringfort";
 /// The leeway for the `nbf` (not before) claim. Tokens are issued in a factory, whose clock may be
 /// ahead.

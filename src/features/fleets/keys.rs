@@ -15,8 +15,8 @@ use ringfort_proto::access::fleet::PublicKey;
 const ED25519_PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 const P256_PUBLIC_PREFIX: &[u8] =
     b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
-/// The DER prefix of an Ed25519 private key in PKCS #8 version 1. Keys are built from this prefix
-/// because `ring` writes version 2, which OpenSSL 3.0 cannot read.
+/// The DER prefix of an Ed25519 private key in PKCS #8 version 1. New keys are built from this
+/// prefix instead of with `ring`, which writes version 2. OpenSSL 3.0 cannot read version 2.
 const ED25519_PRIVATE_PREFIX: &[u8] =
     b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 

@@ -81,9 +81,9 @@ pub struct DeviceCounts {
 /// The last contacts, by device id and then by fleet name.
 pub type Contacts = BTreeMap<String, BTreeMap<String, Contact>>;
 
-/// Returns a fleet's key in the table. A fleet is a named set of devices. The key includes the
-/// fleet's generation, which changes when a fleet is removed and created again. So even a node that
-/// missed the removal does not attribute the old fleet's contacts to the new fleet.
+/// Returns the table key of a fleet (a named set of devices). The key includes the fleet's
+/// generation, which distinguishes it from removed fleets of the same name. A recreated fleet
+/// therefore inherits no contacts, even on a node that missed the removal.
 fn fleet_key(state: &State, name: &str) -> String {
     match state.fleet_generation(name) {
         0 => name.to_owned(),
@@ -103,9 +103,9 @@ impl LastSeen {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             path,
-            // Schedule a save of the table if `removals` has entries, because only a save clears
-            // them. While an entry remains, a restart does not load that device's saved contact,
-            // even if the device has made a request since its removal.
+            // Only a save of the table clears `removals`, so schedule one. Until then, a restart
+            // would skip the saved contacts of the listed devices, even if they have made requests
+            // since their removal.
             has_unsaved_changes: removals.needs_table_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),
@@ -225,8 +225,8 @@ impl LastSeen {
         }
     }
 
-    /// Durably removes a device's contact from all nodes, and returns the peers that did not
-    /// confirm the removal.
+    /// Durably removes a device's contact from this node, and asks all peers to do the same.
+    /// Returns the peers that did not confirm the removal.
     pub async fn remove_device(
         self: &Arc<Self>,
         fleet: &str,
@@ -380,11 +380,11 @@ impl LastSeen {
         )
     }
 
-    /// Waits until a fleet disappears from this node's copy of the cluster configuration. A fleet
-    /// that is already missing when the wait begins does not count as removed, because the copy may
-    /// simply be out of date after a restart.
+    /// Waits until a fleet is removed from the cluster configuration, so that a save can delete its
+    /// rows.
     async fn wait_for_fleet_removal(&self) {
-        // A save keeps the rows of a removed fleet while the control state is stale.
+        // If the table has rows of a missing fleet, wait until this node's copy of the cluster
+        // configuration is current. A stale copy may lack fleets that still exist.
         while self.failed_saves.load(Ordering::Relaxed) == 0 && self.has_removed_fleet() {
             tokio::time::sleep(STALE_STATE_POLL_INTERVAL).await;
             if self.control.contact_age_if_stale().is_none() {
@@ -464,10 +464,10 @@ impl LastSeen {
         result
     }
 
-    /// Returns the fleet's current key if a repair of the Raft log has made `saved_key` obsolete. A
-    /// key contains the fleet's generation, the number of fleets removed before it. If a
-    /// repair loses the log entry of such a removal, the generation falls below the one in
-    /// `saved_key`.
+    /// Returns the fleet's current key if a repair of the Raft log has made `saved_key` obsolete.
+    ///
+    /// A key contains the fleet's generation: the number of fleet removals before the fleet was
+    /// created. A repair that loses one of those removals lowers the generation.
     fn key_after_repair(&self, saved_key: &str) -> Option<String> {
         let state = self.control.state();
         let (name, saved_generation) = saved_key.split_once('#')?;
@@ -582,9 +582,11 @@ fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool 
     activity_matches && (!search.only_refused || contact.refusal.is_some())
 }
 
-/// Loads the table, and then saves it periodically. Also adds one day to each device's idle time
-/// every 24 hours. The worker's state is the time of the last such increment. Errors are not fatal,
-/// because the table is used only for diagnostics.
+/// Loads the table, and then saves it periodically. Errors are not fatal, because the table is used
+/// only for diagnostics.
+///
+/// Every 24 hours, also adds one day to each device's idle time. The worker's state is the time of
+/// the last such increment.
 impl Worker<Option<Instant>> for LastSeen {
     const NAME: &str = "device contacts";
 

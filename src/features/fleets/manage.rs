@@ -468,9 +468,9 @@ pub fn backup_lines(state: &State) -> impl Iterator<Item = SavedFleet> {
     })
 }
 
-/// Returns the commands that restore the saved fleets, and a label for each conflicting fleet. A
-/// fleet conflicts if it already exists with a different definition. An existing fleet keeps its
-/// definition, but the saved blocked ids are added to its block list.
+/// Returns the commands that restore the saved fleets, and a label for each fleet that already
+/// exists with a different definition. For an existing fleet, the commands only add the saved
+/// blocked ids to its block list.
 fn plan_restore(
     state: &State,
     saved_fleets: &[SavedFleet],

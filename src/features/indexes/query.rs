@@ -37,7 +37,8 @@ const CONCURRENT_READS_MAX: usize = 32;
 /// How long a query waits for an index that is being built. This is enough for a small index.
 const BUILD_WAIT_MAX: Duration = Duration::from_secs(2);
 const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// After this time a page is returned even if it is not full.
+/// After this time a page is returned even if it is not full, provided that at least one candidate
+/// has been read.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
@@ -171,9 +172,8 @@ impl QueryRun<'_> {
     }
 
     async fn collect_page(mut self) -> Result<ResultPage, NodeError> {
-        // The page's cursor is always a candidate's position, never `resume_position` (the last
-        // position scanned). A position contains a key, and the scan also passes keys outside
-        // `key_prefix`. The caller may not be allowed to see those keys.
+        // Never use `resume_position` as the page's cursor. It may contain a key outside
+        // `key_prefix`, which the caller may not be allowed to see.
         let mut page = ResultPage::new(self.query.limit, self.query.with_values);
         let mut last_position = None;
         loop {
@@ -214,8 +214,8 @@ impl QueryRun<'_> {
         }
     }
 
-    /// Reads the candidate at an index position, and returns that position. If the candidate still
-    /// matches the query, also returns its key and its stored object.
+    /// Reads the candidate at `position`. Returns `position` unchanged, together with the
+    /// candidate's key and stored object if it still matches the query.
     async fn read_candidate(
         &self,
         position: Blob,
@@ -364,10 +364,11 @@ impl QueryRun<'_> {
         })
     }
 
-    /// Searches these partitions on one node. `Err(Some(raft_log_index))` means that the node knows
-    /// a newer assignment of partitions to nodes. Before a retry, the caller must wait until the
-    /// local node has applied the Raft log up to `raft_log_index`. Any other failure returns
-    /// `Err(None)`.
+    /// Searches these partitions on one node.
+    ///
+    /// Fails with `Some(raft_log_index)` if that node knows a newer assignment of partitions to
+    /// nodes. The caller must then wait for the local Raft log to be applied up to that index
+    /// before it retries. Any other failure gives `None`.
     async fn search_node(
         &self,
         view: &View,
@@ -394,7 +395,7 @@ impl QueryRun<'_> {
                 view_index: view.index,
                 ..cluster.request_frame(Request::Index(Box::new(request)), timeout)
             };
-            // `Lane::Requests` is the channel to the peer for requests that a client waits for.
+            // `Lane::Foreground` is the channel to the peer for requests that a client waits for.
             let reply = cluster
                 .send_request(node, Lane::Foreground, frame.encode(), timeout)
                 .await

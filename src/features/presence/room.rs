@@ -18,10 +18,9 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::Share;
 
-/// The number of buckets with presence is limited. To free a slot, a request may disable presence
-/// in an unused bucket. A device may do so only after this node has tracked the unused bucket for
-/// this long. Each such change is audited, so a device that cycles through many buckets could
-/// otherwise flood the audit log.
+/// How long this node must have tracked an unused bucket before a device's request may evict it,
+/// that is, disable its presence to free a slot. Each eviction is audited. Without this delay, a
+/// device that cycles through many buckets could flood the audit log.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(60);
 
 impl TrackedBucket {
@@ -58,8 +57,9 @@ impl TrackedBucket {
 }
 
 impl Presence {
-    /// Makes room for one more bucket with presence, if the limit is reached. To do so, it disables
-    /// presence in buckets that have no present ids.
+    /// Makes room for one more bucket with presence. If the limit is reached, disables presence in
+    /// buckets that have no present ids. If that frees no slot, fails for an unscoped device token.
+    /// Other callers are refused later, by the command that enables presence.
     pub(super) async fn ensure_bucket_slot(
         self: &Arc<Self>,
         caller: &Caller,

@@ -63,9 +63,8 @@ impl Presence {
             () = Box::pin(self.remove_expired_rows(&tracked)) => {}
         }
 
-        // Remove this task's entry from `buckets`. Match it by `rows_bucket_id` (the internal
-        // bucket that holds the rows), because presence may have been enabled again meanwhile. The
-        // new entry then has a different `rows_bucket_id`, and must stay.
+        // Remove this task's entry from `buckets`, matching it by `rows_bucket_id`. If presence has
+        // been enabled again meanwhile, the new entry has the same `bucket_id` and must stay.
         self.buckets
             .lock()
             .retain(|_, other| other.rows_bucket_id != tracked.rows_bucket_id);
@@ -83,16 +82,15 @@ impl Presence {
 
     /// Subscribes to row changes, and keeps the roster up to date. Resubscribes after each failure.
     async fn sync_roster(&self, tracked: &TrackedBucket) {
-        // Loading the roster normally sends watching clients a reset event, which makes them reread
-        // everything. If presence was only just enabled, the clients have missed only the first few
-        // arrivals. They then get one event per present id instead.
+        // If presence was just enabled, watching clients have missed only the first few arrivals.
+        // So the first load of the roster sends them one event per present id, instead of a reset
+        // event that would make them reread everything.
         let mut is_newly_enabled =
             tracked.rows_bucket_id >= self.first_new_bucket_id && tracked.roster.lock().is_none();
         loop {
-            // Note the gaps (key ranges that this node has lost) before reading the rows. If the
-            // read then discovers a new gap, `wait_for_gap_change` below sees a change and returns
-            // at once. That early retry is needed, because the read failed before it saw the intact
-            // rows.
+            // Record the gaps (key ranges that this node has lost) before reading the rows. A read
+            // that discovers a new gap fails before it has seen all intact rows, and must be
+            // retried soon. The new gap then makes `wait_for_gap_change` below return at once.
             let gaps = self.store.gaps().all();
             let error = match self.watches.subscribe_internal(tracked.rows_bucket_id) {
                 Ok(changes) => {

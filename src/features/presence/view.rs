@@ -183,9 +183,9 @@ impl Presence {
         Ok(departures)
     }
 
-    /// Counts the present ids with a prefix. For a large bucket it uses the roster (the in-memory
-    /// set of present ids), which lags slightly. For a small bucket it reads from a quorum, and so
-    /// sees every acknowledged change.
+    /// Counts the present ids with a prefix. A large bucket is counted from the roster (the
+    /// in-memory set of present ids), which lags slightly. If the bucket is small or its roster is
+    /// not loaded, the count reads from a quorum and sees every acknowledged change.
     pub(super) async fn count_present_ids(
         &self,
         tracked: &TrackedBucket,

@@ -83,9 +83,7 @@ impl Queues {
         Ok(())
     }
 
-    /// Whether the row is an archived job whose retention period has ended. The check uses the
-    /// earlier of two times: the cluster's shared time, and this node's clock minus any recent
-    /// forward jumps. A clock jump therefore deletes nothing early.
+    /// Whether the row is an archived job whose retention period has ended.
     pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &QueueRow) -> bool {
         if !key
             .user_key()
@@ -96,6 +94,8 @@ impl Queues {
         let Some(died_ms) = row.last_death_ms else {
             return false;
         };
+        // Use the earlier of the cluster's shared time and this node's clock, not counting recent
+        // forward jumps. A clock jump then deletes nothing early.
         archive::has_expired(
             died_ms,
             self.cluster

@@ -79,10 +79,11 @@ impl Queues {
         });
     }
 
-    /// Returns how long to defer a job, if its device is in debt. A job that belongs to a group is
-    /// never deferred. A group's jobs run in order, so deferring one would block later jobs, which
-    /// may come from other devices. The group's size limit already bounds how many jobs the device
-    /// can enqueue there.
+    /// Returns how long to defer a job, if its device is in debt.
+    ///
+    /// A job in a group is never deferred, because it would block the group's later jobs, which may
+    /// come from other devices. The group's size limit already bounds how many jobs the device can
+    /// enqueue there.
     pub fn delay_for_debt(&self, job_id: &JobId, device: Tag) -> Option<Duration> {
         if job_id.group().is_some() {
             return None;

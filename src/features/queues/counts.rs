@@ -38,17 +38,17 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// A scan's result is cached for the scan's duration times a factor. The first factor applies to
-/// interactive requests, for which a user waits. The second applies to the background counts for
-/// alarms.
+/// A scan's result is cached for this many times the scan's duration. The first factor is for
+/// interactive requests, for which a user waits. The second is for the background counts that feed
+/// the alarms.
 const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
 /// An interactive request bypasses the cache if the last scan took no longer than this.
 const FAST_SCAN_THRESHOLD: Duration = Duration::from_millis(200);
 /// A queue that no worker has polled for this long counts as unattended. This is twice the maximum
 /// wait of a worker's poll.
 const UNATTENDED_AFTER_MS: u64 = 10 * 60_000;
-/// The most rows that one scan passes to [`Queues::advance_row`], which updates a row's timers and
-/// archives or deletes its dead jobs. A row stores one group of jobs.
+/// The maximum number of rows (stored groups of jobs) that one scan passes to
+/// [`Queues::advance_row`].
 const ROWS_TO_ADVANCE_MAX: usize = 10_000;
 
 /// Even an unchanged partition is rescanned after this time, to find the dead (permanently failed)
@@ -140,8 +140,8 @@ impl Queues {
                 .copied()
                 .unwrap_or_default()
         };
-        // Query a reachable node even if it is primary for no partition. The unattended-queue alarm
-        // needs the time at which a worker last polled that node.
+        // Query a reachable node even if it is not the primary of any partition. The
+        // unattended-queue alarm needs the time at which a worker last polled that node.
         let should_query = |node: &_| {
             !primary_partitions(*node).is_empty() || self.kv.strong().is_reachable(*node)
         };
@@ -285,9 +285,9 @@ impl Queues {
 
     /// Counts the jobs in these partitions. Blocks the thread.
     ///
-    /// Also returns the rows that need [`Queues::advance_row`] for a reason other than an expired
-    /// timer. These are the rows whose timestamp is in the future, and the rows of archived dead
-    /// jobs whose retention period has ended.
+    /// Also returns the rows that must be passed to [`Queues::advance_row`]: those with a timestamp
+    /// in the future, and those of archived jobs whose retention period has ended. Rows with
+    /// expired timers are found by a separate search.
     fn scan(
         &self,
         queue: &Queue,

@@ -45,8 +45,8 @@ pub struct JobRun {
     saved_progress: JobProgress,
     /// The saved results, plus those that this run has added.
     progress: Mutex<JobProgress>,
-    /// The argument hashes of this run's idempotent calls. Each is keyed by the hash of its call's
-    /// `call_identity` (see [`Self::call_object`]).
+    /// For each idempotent call of this run, maps the hash of its `call_identity` to the hash of
+    /// its argument. See [`Self::call_object`].
     argument_hashes: Mutex<BTreeMap<Tag, Tag>>,
     has_cancelled_jobs: AtomicBool,
     written_bytes: AtomicU64,
@@ -132,8 +132,8 @@ fn hash_of(value: &impl Serialize) -> Tag {
 
 impl Queues {
     /// Whether `job`'s group is nearly full, so that a put into it may have to wait for `job` to
-    /// end. The group cannot be read if `job` runs in an external worker, because its queue is then
-    /// unknown. In that case the result is true if `job` has a group at all.
+    /// end. If `job` runs in an external worker, its queue is unknown, so its group is assumed to
+    /// be nearly full.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self
             .read_group_row(job)
@@ -219,12 +219,10 @@ impl Queues {
         Ok(reply)
     }
 
-    /// Chooses how much reserve a put may use in the full group at `key`.
+    /// Chooses how much reserve a put may use in the full target group at `key`.
     ///
-    /// Returns `Double` if the running job's own group is at least as full, because two full groups
-    /// could otherwise wait for each other. Returns `Single` if this run has already enqueued a job
-    /// in the group, because a retry would repeat that put. In all other cases the running job can
-    /// safely be retried later, so the call fails with [`NodeError::JobGroupFull`].
+    /// If the running job can safely be retried later, grants no reserve and fails with
+    /// [`NodeError::JobGroupFull`].
     async fn choose_reserve(
         &self,
         run: &JobRun,
@@ -234,9 +232,11 @@ impl Queues {
         if let Some(running_job_row) = self.read_group_row(&run.job).await?
             && running_job_row.fill_level() >= self.read_row(key).await?.fill_level()
         {
+            // Without this reserve, two full groups could wait for each other forever.
             return Ok(Reserve::Double);
         }
         if run.target_group_hashes.lock().contains(&group_hash) {
+            // This run has already put into the group, and a retry would repeat that put.
             Ok(Reserve::Single)
         } else {
             Err(NodeError::JobGroupFull)

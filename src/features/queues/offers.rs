@@ -62,9 +62,9 @@ pub(super) struct OfferState {
 /// Maps each node to its *home partition*: any one partition whose owner list starts with that
 /// node.
 ///
-/// The node that wrote a job can lease it fastest, in one Paxos round. So that node should be the
-/// job's primary. To achieve this, the window files an ungrouped job under its writer's home
-/// partition, not under the partition of its key.
+/// The window assigns an ungrouped job to the home partition of the node that wrote it, not to the
+/// partition of its key. That makes the writer the job's primary. The writer can lease the job
+/// fastest, in one Paxos round.
 ///
 /// The map is empty unless every owner replicates the whole queue.
 type HomePartitions = BTreeMap<NodeId, PartitionId>;
@@ -322,9 +322,10 @@ impl Queues {
         Ok(changes.change_receiver)
     }
 
-    /// Waits until the `ready` index is built, and returns true. Returns false if damaged data
-    /// prevents some partitions from being indexed. Such damage is not returned as an error,
-    /// because the rest of the queue must keep working. The damage raises its own alarm.
+    /// Waits until the `ready` index is built, and returns true. Fails after `INDEX_BUILD_TIMEOUT`.
+    ///
+    /// Returns false if damaged data prevents some partitions from being indexed, so that the rest
+    /// of the queue keeps working. The damage raises its own alarm.
     async fn wait_for_ready_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let index = Index::new(bucket, &due::time_index(READY_FIELD));
         let deadline = MonotonicTime::now() + INDEX_BUILD_TIMEOUT;

@@ -352,10 +352,9 @@ impl Queues {
             Box::pin(self.control.ensure_format_level(caller, FormatLevel::FOUR)).await?;
         }
 
-        // Commands from a console session are always audited. So are other commands, except
-        // cancellations and the deployed app's commands. A program may cancel jobs as often as it
-        // enqueues them, which would flood the audit log. The audit entry omits the group's name,
-        // which may be personal data.
+        // Audit the command, unless it is a cancellation or comes from the deployed app. Programs
+        // may cancel jobs as often as they enqueue them, which would flood the audit log. Commands
+        // from a console session are always audited.
         if command != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
             let (action, description) = match command {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),
@@ -363,6 +362,7 @@ impl Queues {
                 JobCommand::Cancel => (AuditAction::DeleteData, "cancels jobs"),
                 JobCommand::RetryNow => (AuditAction::WriteData, "retries waiting jobs"),
             };
+            // Omit the group's name, which may be personal data.
             let scope_text = match target {
                 TargetJobs::One(job) => format!("job {}", String::from(job)),
                 TargetJobs::All => key.as_ref().map_or("all", |_| "one group").to_owned(),

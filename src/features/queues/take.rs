@@ -44,10 +44,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// In [`Queues::report_and_take`], the longest that the search for the next job may delay the
 /// report.
 const NEXT_JOB_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
-/// A search normally starts with the owner that has the next ready row, according to the local
-/// replica. That replica may be stale, so every 17th search starts with owner number
-/// `search_number % owners.len()` instead. The period is prime, so that these searches cycle
-/// through all owners.
+/// Every 17th search starts with an owner chosen round-robin. The others start with the owner of
+/// the next ready row according to the local replica, which may be stale. The period is prime, so
+/// that `search_number % owners.len()` cycles through all owners.
 const ROUND_ROBIN_PERIOD: u64 = 17;
 
 pub struct TakeOptions {
@@ -244,9 +243,9 @@ impl Queues {
             return Ok(None);
         }
 
-        // Groups are served round-robin: the worker gets a job from the same group only if no other
-        // group is ready. A lagging replica may still offer the finished job's row. In that case,
-        // search once more.
+        // For fairness, the worker gets a job from the same group only if no other group is ready.
+        // Search a second time if the finished job's own row is offered, as a lagging replica may
+        // do.
         for _ in 0..2 {
             match self
                 .find_candidate_rows(queue, 1, true, &mut Vec::new())
@@ -307,8 +306,10 @@ impl Queues {
     }
 
     /// Waits for jobs and leases them. Call this after [`Self::take`] has found none. Returns no
-    /// jobs once `stop` completes. `stop` never interrupts a lease write: the write could still
-    /// succeed, and the job would then have no worker until its lease expired.
+    /// jobs once `stop` completes.
+    ///
+    /// `stop` never interrupts a lease write. An interrupted write could still succeed, which would
+    /// leave the job without a worker until its lease expired.
     pub async fn wait_for_jobs(
         self: &Arc<Self>,
         caller: &Caller,
@@ -499,8 +500,8 @@ impl Queues {
                 keys.extend(offer.primary_rows);
                 // A row is normally offered by its primary (its first reachable owner). The other
                 // owners offer it as a fallback, because the primary may not have received a new
-                // job yet. A take that does not wait uses fallback offers at once. A long poll uses
-                // one only if the primary has had time to offer the row.
+                // job yet. A long poll ignores a fallback offer until the primary has had time to
+                // offer the row.
                 fallback_offers.extend(offer.fallback_rows.into_iter().filter(|(_, ready_ms)| {
                     !is_long_poll || due::should_handle(*ready_ms, now_ms, false)
                 }));
@@ -624,9 +625,9 @@ impl Queues {
         }
     }
 
-    /// Reports a job as failed, because its TTL ended while it was being leased. This unblocks the
-    /// job's group. The retry delay equals the allowed clock skew, so that after the delay every
-    /// node sees the job as expired.
+    /// Unblocks the group of a job whose TTL ended while it was being leased, by reporting the job
+    /// as failed. The retry delay equals the allowed clock skew, so that after the delay every node
+    /// sees the job as expired.
     fn fail_expired_job(
         self: &Arc<Self>,
         queue: &Queue,

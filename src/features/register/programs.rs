@@ -81,9 +81,9 @@ impl ProgramList {
         })
     }
 
-    /// Chooses which running program should be the next holder of the lock at `key`. The current
-    /// holder is excluded. The choice uses rendezvous hashing of program names, not of session ids,
-    /// so it stays the same when a program restarts.
+    /// Chooses which running program, other than the current holder, should hold the lock at `key`
+    /// next. Prefers programs that are enrolled for this register, and then programs with a URL.
+    /// Ties are broken by rendezvous hashing of the program's name, which survives a restart.
     pub(super) fn next_holder(
         &self,
         sessions: &ProgramSessions,
@@ -174,9 +174,9 @@ impl ProgramDirectory {
         Arc::clone(&cached_list.0)
     }
 
-    /// Refuses a session that has never sent a heartbeat. This check is for callers that may not
-    /// send heartbeats. Enrolling adds a session to the leader's list of programs, so such a caller
-    /// could otherwise fill that list.
+    /// Refuses a session that has never sent a heartbeat. Call this for callers that lack the
+    /// permission to send heartbeats. Without this check, they could fill the leader's list of
+    /// programs by enrolling new sessions.
     pub(super) async fn check_session_is_known(
         &self,
         session: &ProgramSession,

@@ -251,8 +251,8 @@ impl Registers {
     }
 
     /// Makes a refused state the id's current state. The previous state becomes a refused state.
-    /// Also releases the id's lock, because the holder's next save would undo the restore. Fails
-    /// with [`Refusal::ConditionFailed`] if the id's ETag does not match `if_match`.
+    /// Also releases the id's lock, because the holder's next save would otherwise undo the
+    /// restore. Fails with [`Refusal::ConditionFailed`] if the id's ETag does not match `if_match`.
     pub async fn restore_refused_state(
         &self,
         caller: &Caller,

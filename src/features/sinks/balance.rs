@@ -28,7 +28,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// A report is computed in chunks of this many hours.
+/// A report reads this many hours of the log at a time.
 const HOURS_PER_READ: usize = 24;
 const SPAN_HOURS_MAX: u64 = 92 * 24;
 const PAGE_IDS_MAX: usize = 100_000;

@@ -128,8 +128,8 @@ impl SinkService {
         let (log, _) = view.change_log_of(bucket_id).ok_or(NodeError::Busy)?;
         self.kv.check_log_not_full(log)?;
 
-        // Do not copy a strongly consistent bucket while any disk is full. The scan below rewrites
-        // each key on every replica, and those Paxos writes could use up the disk's reserved space.
+        // Do not copy a strongly consistent bucket while any disk is full. The scan below runs a
+        // Paxos proposal on each key, and those writes could use up the disk's reserved space.
         if kind.is_strong()
             && self
                 .members_up()

@@ -138,10 +138,9 @@ impl<'e> Event<'e> {
     }
 }
 
-/// Returns the time of an event, which is normally the version's timestamp. Returns the logging
-/// time instead if the timestamp exceeds it by more than the allowed clock skew. A node with a fast
-/// clock causes such timestamps. They also affect the key's later versions, because a key's
-/// timestamps never decrease.
+/// Returns the time of an event: the version's timestamp, or the logging time if the timestamp is
+/// implausibly far ahead of it. One write by a node with a fast clock also puts the key's later
+/// versions in the future, because a key's timestamps never decrease.
 fn event_time_ms(change: &LoggedChange) -> u64 {
     let version_time_ms = change.version.written_at_ms();
     let is_in_the_future =

@@ -172,9 +172,9 @@ impl SinkService {
     }
 
     pub async fn view(&self, name: &str, may_define_sinks: bool) -> Result<SinkView, NodeError> {
-        // Read the sink's state before its backlog. Otherwise a new sink's initial copy of all
-        // existing values could finish between the two reads. The view would then show the copy as
-        // finished, with a backlog that lacks the copied values.
+        // Read the sink's state before its backlog. A copy of the bucket's existing values may
+        // finish between the two reads. In the opposite order, the view would then show a finished
+        // copy whose values are missing from the backlog.
         let (sink, _) = self.find_sink(name).await?;
         Ok(self.build_view(
             name,

@@ -67,9 +67,9 @@ struct BucketScan {
     /// The store's count of data repairs when the last scan began. A new repair triggers a new
     /// scan.
     repair_count: u64,
-    /// The keys whose outbox may be non-empty. For each key: the oldest version in its outbox at
-    /// the last check, and when that version was first seen. An unchecked key has `None`, and the
-    /// time at which it became a candidate.
+    /// The keys whose outbox may be non-empty. Maps each key to the oldest version in its outbox,
+    /// and the time at which that version was first seen. Before the key's first check, the version
+    /// is `None` and the time is when the key was added.
     candidates: BTreeMap<Blob, (Option<Dot>, MonotonicTime)>,
 }
 

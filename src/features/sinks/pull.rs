@@ -73,7 +73,7 @@ fn parse_batch_leases(batch_id: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
 
 impl SinkService {
     /// Returns the next events of a pull sink. Returns an empty batch if none arrive within
-    /// `options.wait_max`.
+    /// `options.wait_max`. The wait ends early if this node is draining or stopping.
     pub async fn next_batch(
         &self,
         caller: &Caller,
@@ -468,9 +468,8 @@ impl SinkService {
         }
 
         if sink_name == SITE_SINK_NAME {
-            // This internal sink replicates to a linked cluster, and reads each key's current value
-            // itself. So it does not need `fill_in_map_records`, which reads the current values of
-            // keys in `map` buckets.
+            // Skip `fill_in_map_records`. This internal sink, which replicates to a linked cluster,
+            // reads each key's current value itself.
             return changes
                 .into_iter()
                 .map(|(entry, _, change)| (entry, change))
@@ -597,9 +596,8 @@ impl SinkService {
     /// Returns the keys in `partition` whose changes have not been sent to the second site (a
     /// linked cluster), according to this node's log. Blocks the thread.
     ///
-    /// Returns `None` if there are too many unsent entries, or if they cannot be determined now.
-    /// That is the case, for example, during a full copy, which adds all keys of the bucket to the
-    /// log.
+    /// Returns `None` if there are too many unsent entries, or if they cannot be determined now,
+    /// for example while all of the bucket's values are being copied to the log.
     pub(crate) fn keys_unsent_to_site(
         &self,
         bucket: &str,

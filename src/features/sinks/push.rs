@@ -482,8 +482,8 @@ impl Sender {
                 Some((_, id)) => format!("{} (event {id})", delivery_result.summary),
                 None => delivery_result.summary.clone(),
             };
-            // Record the error under the name of the sinks' background worker. The name must be
-            // passed explicitly, because this sender runs outside the worker's async task.
+            // This sender is a separate task, so pass `SinkService::NAME` to make its errors appear
+            // under the sink service.
             tasks::record_error(
                 SinkService::NAME,
                 format!("sink `{}`: {error}", self.sink_name),

@@ -78,12 +78,12 @@ impl SinkService {
         (key, record)
     }
 
-    /// Replaces the value of each log entry from a `map` bucket with the current record. `T` is a
-    /// tag by which the caller identifies an entry. Returns the completed entries, and the tags of
-    /// the entries whose record could not be read.
+    /// Replaces the value of each log entry from a `map` bucket with the current record. Other
+    /// entries are returned unchanged. `T` is a tag by which the caller identifies an entry.
+    /// Returns the completed entries, and the tags of the entries whose record could not be read.
     ///
-    /// An entry is in neither list if its record is not available yet, or if the batch has reached
-    /// `bytes_max`. Such an entry stays undelivered.
+    /// An entry is in neither list if its record was not read in time or still lacks the entry's
+    /// write, or if the batch has reached `bytes_max`. Such an entry stays undelivered.
     pub(super) async fn fill_in_map_records<T>(
         &self,
         entries: Vec<(T, EntryId, LoggedChange)>,

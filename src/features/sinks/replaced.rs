@@ -96,9 +96,8 @@ impl SinkService {
             return Ok(());
         }
 
-        // `bucket` is the restored bucket, which has just replaced the old one. Catch up with the
-        // Raft leader, because this node finds the bucket's change log only once it knows of the
-        // replacement.
+        // The restored `bucket` has just replaced the old one. Catch up with the Raft leader,
+        // because this node cannot find the bucket's change log until it knows of the replacement.
         self.control.raft.catch_up().await?;
         let view = &self.control.view();
         let log_change = |change| self.kv.log_for_all_sinks(view, bucket, change);

@@ -39,7 +39,8 @@ pub struct SavedChange {
     pub bucket: String,
     /// The change, encoded with [`LoggedChange::encode`] and then as base64.
     pub entry: String,
-    /// The id of the sink's subscription to the bucket. Backups before release 0.6.0 lack it.
+    /// The id of the *feed*, which is the sink's subscription to the bucket. Backups before release
+    /// 0.6.0 lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feed: Option<u32>,
     /// The [`EntryId`] of a change in the log. `None` for a change in an outbox.
@@ -72,7 +73,8 @@ impl SavedChange {
     }
 }
 
-/// The delivery progress of one segment of a change log, as a line of a backup's increment.
+/// A line of an incremental backup: the delivery progress of one segment (one partition and one
+/// hour) of a change log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedProgress {
     pub segment: Segment,
@@ -90,12 +92,12 @@ impl SavedProgress {
     }
 }
 
-/// The changes that the increments of a backup record as delivered.
+/// The changes that incremental backups record as delivered, or as dropped by an operator.
 #[derive(Default)]
 pub struct DeliveredChanges(BTreeMap<Segment, DeliveryProgress>);
 
 impl DeliveredChanges {
-    /// Returns `None` if the line is malformed.
+    /// Merges in the progress from one backup line. Returns `None` if the line is malformed.
     pub fn add(&mut self, saved: &SavedProgress) -> Option<()> {
         let progress = DeliveryProgress::decode(&codec::from_base64(&saved.progress)?)?;
         self.0.entry(saved.segment).or_default().merge(&progress);
@@ -122,8 +124,9 @@ fn is_undelivered(progress: &DeliveryProgress, feed: SinkId, id: EntryId) -> boo
         .is_empty()
 }
 
-/// A restored sink makes a full copy of the values again. But that copy would lack the deletes that
-/// a restore in place has logged, so these are saved like ordinary changes.
+/// Whether a backup must include this change. Values from a full copy (a resend of all of a
+/// bucket's values) are omitted, because a restored sink repeats the copy. Deletes are included,
+/// because the repeated copy would lack the deletes that an in-place restore has logged.
 fn must_be_saved(change: &LoggedChange) -> bool {
     change.cause != Cause::FullCopy || matches!(change.version.content, Content::Tombstone)
 }
@@ -142,7 +145,7 @@ pub fn feed_ids(state: &State) -> Vec<u32> {
     user_feeds(state).map(|(_, feed)| feed.id.0).collect()
 }
 
-/// The changes in the outbox of a strong key, once for each sink of its bucket.
+/// Returns the changes in a key's outbox, once for each user-defined sink of its bucket.
 pub fn outbox_changes(state: &State, bucket: &str, key: &Key, object: &Object) -> Vec<SavedChange> {
     let mut saved_changes = Vec::new();
     for version in Cell::from_object(Some(object)).state.outbox.0 {
@@ -155,8 +158,8 @@ pub fn outbox_changes(state: &State, bucket: &str, key: &Key, object: &Object) -
     saved_changes
 }
 
-/// An entry of a change log, once for each sink that has not delivered it. `progress_row` is the
-/// stored progress of the entry's segment.
+/// Returns the change in a log entry, once for each user-defined sink that still needs it.
+/// `progress_row` is the stored progress of the entry's segment.
 pub fn undelivered_changes(
     state: &State,
     id: EntryId,
@@ -226,8 +229,8 @@ impl UndeliveredScan {
 
 impl SinkService {
     /// Returns the next page of undelivered changes, or `None` at the end. Includes parked changes
-    /// (those set aside for an operator). Omits the values of a full copy. After an error, the
-    /// scan's position is unchanged.
+    /// (those set aside for an operator). Omits the changes that `must_be_saved` rejects. After an
+    /// error, the scan's position is unchanged.
     pub async fn next_undelivered(
         &self,
         scan: &mut UndeliveredScan,

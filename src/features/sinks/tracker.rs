@@ -154,10 +154,9 @@ impl SinkService {
             };
 
             // Wait `TAKEOVER_DELAY_MS` before delivering a newly assigned partition, so that the
-            // previous delivering node can stop and save its progress. If the whole log is new to
-            // the backlog, the delay only lets this node learn which nodes are up, so it counts
-            // from this node's start (`started_at`). A partition with a single owner needs no
-            // delay.
+            // previous delivering node can stop and save its progress. For a log that is new to the
+            // backlog, the delay counts from `started_at`, because this node only needs time to
+            // learn which nodes are up.
             let deliver_from = if backlog.has_log(log.id) {
                 now
             } else {
@@ -171,6 +170,7 @@ impl SinkService {
                 {
                     assigned_partitions.insert(
                         (log.id, partition),
+                        // A partition with a single replica needs no delay.
                         if owners.len() == 1 {
                             0
                         } else {
@@ -235,10 +235,11 @@ impl SinkService {
             .unwrap_or_else(default_limit)
     }
 
-    /// Returns the logs that are full, and so refuse writes. All logs share one size limit. Once
-    /// their total reaches it, only the logs that use at least `limit / number of logs` are full.
-    /// So if one sink's receiver is down and its log grows, buckets with small logs still accept
-    /// writes.
+    /// Returns the logs that are full, and so refuse writes.
+    ///
+    /// All logs share one size limit. Once their total reaches it, a log is full if it uses at
+    /// least an equal share of the limit. So one sink's outage does not block writes to buckets
+    /// with small logs.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
         let bytes_max = self.log_bytes_max();
         let bytes_by_log = self.lock_backlog().bytes_by_log().clone();
@@ -392,9 +393,10 @@ impl SinkService {
         }
     }
 
-    /// Removes the entries that no sink needs any more. Stops after about one `TICK_INTERVAL`. The
-    /// caller then sleeps for the same time, so removals run at most half of the time. Blocks the
-    /// thread.
+    /// Removes the entries that no sink needs any more. Blocks the thread.
+    ///
+    /// Stops after about one `TICK_INTERVAL`. The caller then sleeps equally long, so removals run
+    /// at most half of the time. Stops earlier if the store's index lags too far behind its writes.
     fn remove_finished_entries(&self) -> Result<(), NodeError> {
         let started_at = time::mono();
         let mut queued_removal_count = 0;

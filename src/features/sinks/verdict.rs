@@ -65,7 +65,8 @@ pub fn parse_refusal_response(body: &[u8]) -> Result<Vec<Refusal>, &'static str>
     }
 }
 
-/// Deserializes the `refused` field of a pull sink's confirmation, by the rules for a push.
+/// Deserializes the `refused` field of the request with which a consumer confirms a pulled batch.
+/// Accepts the same forms of the field as `parse_refusal_response`.
 pub fn deserialize_refused_list<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<Refusal>>, D::Error> {

@@ -238,11 +238,11 @@ impl SiteService {
                     .await;
 
                 // Report the unreadable keys as remaining, so that the other site requests them
-                // again. If no key was readable, return the error. The other site then gives up on
-                // these keys for now, and lists them in a `ReportUnmerged` call. Their changes stay
-                // undelivered.
+                // again.
                 let remaining_keys = [remaining_keys, read_failures.keys].concat();
                 match read_failures.error {
+                    // No key was readable. The other site responds to the error with a
+                    // `ReportUnmerged` call, which keeps the changes of these keys undelivered.
                     Some(error) if object_batch.objects.is_empty() => return Err(error),
                     Some(_) | None => Reply::Objects {
                         batch_id: None,

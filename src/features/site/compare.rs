@@ -77,10 +77,11 @@ impl SiteService {
         })
     }
 
-    /// Asks the other site to run the comparison, and waits for the result. Used when only the
-    /// other site can open connections. That site periodically sends a status report to one of this
-    /// cluster's nodes, and the request travels in the reply. Any node may receive the report, so
-    /// the request is broadcast to all nodes.
+    /// Asks the other site to run the comparison, and waits for the result.
+    ///
+    /// This site cannot open connections, so the request travels in the reply to the other site's
+    /// next status report. The request is broadcast within this cluster, because any node may
+    /// receive that report.
     async fn request_comparison(&self) -> Result<Vec<BucketDiff>, NodeError> {
         let request_id = random_u64();
         let started_at = time::mono();

@@ -147,9 +147,9 @@ impl SiteService {
         }
     }
 
-    /// Stores the clock offset (how far the other site's clock is ahead) through Raft. This site
-    /// adds the offset to the timestamps of its writes in replicated buckets, even while the link
-    /// is down.
+    /// Measures how far the other site's clock is ahead, and updates the offset stored in Raft if
+    /// needed. This site adds the stored offset to the timestamps of its writes to replicated
+    /// buckets, even while the link is down.
     async fn store_clock_offset(&self, sent_at_ms: u64, received_at_ms: u64, remote_time_ms: u64) {
         let state = self.control.state();
         let stored_offset_ms = state.sections.site.clock_offset_ms;

@@ -27,8 +27,8 @@ const LEASE_MAX: Duration = Duration::from_secs(3600);
 /// The limit on consecutive stalled object batches; exceeding it is an error. An object batch is
 /// stalled if the receiver requests all of its keys again.
 const STALLED_BATCHES_MAX: u32 = 8;
-/// How long the error for withheld keys is reported. The keys are retried within this time, so the
-/// error stays visible for as long as they keep failing.
+/// How long the error for withheld keys is reported. Withheld keys are retried sooner than this, so
+/// the error stays visible while they keep failing.
 const WITHHELD_KEYS_ERROR_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct LinkFlow<'s> {
@@ -42,8 +42,8 @@ pub(super) struct LinkFlow<'s> {
     /// The other site's purge floors, from its last reply. Used only when sending. A purge floor is
     /// a per-partition counter that rises when tombstones are garbage-collected.
     ///
-    /// Each object batch echoes these floors. If a floor has risen in the meantime, the other site
-    /// requests the affected keys again. A value read before the purge could revive a deleted key.
+    /// Each object batch echoes these floors. If a floor has risen since, the other site requests
+    /// the affected keys again, because a value read before the purge could revive a deleted key.
     remote_purge_floors: Option<SitePurgeFloors>,
     /// The id of the log batch that the next fetch confirms. Used only when receiving.
     unconfirmed_batch_id: Option<String>,
@@ -203,9 +203,10 @@ impl<'s> LinkFlow<'s> {
         failures
     }
 
-    /// Sends one object batch, and returns the keys that the other site requests again. If the call
-    /// fails and the batch's size may be the cause, shrinks later batches. It then also clears
-    /// `remote_purge_floors`, which ends the loop in `send_keys`.
+    /// Sends one object batch, and returns the keys that the other site requests again.
+    ///
+    /// After a failure that the batch's size may have caused, shrinks later batches and clears
+    /// `remote_purge_floors` to make `send_keys` stop.
     async fn deliver(
         &mut self,
         purge_floors: SitePurgeFloors,
@@ -350,10 +351,9 @@ impl<'s> LinkFlow<'s> {
         let started_at = time::mono();
         let reply = self.connection.call(call).await;
         match &reply {
-            // The fetch succeeded only on a retry, after a response was lost. That response may
-            // have been too large, so shrink the batches. The retry's success does not show that
-            // the size is fine: its reply may be empty, because the changes in the lost response
-            // are still leased.
+            // An earlier attempt got no response, perhaps because the response was too large. The
+            // successful retry does not disprove that: its reply may be empty, because the changes
+            // in the lost response are still leased.
             Ok(Reply::Objects { .. }) if self.connection.has_lost_response => {
                 self.unconfirmed_batch_id = None;
                 self.shrink_batches(entries_max);
@@ -404,8 +404,8 @@ impl<'s> LinkFlow<'s> {
         self.lease_duration = (started_at.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
     }
 
-    /// Finishes a log batch of `key_count` keys. Returns an error only if no key was transferred.
-    /// After a partial success, the next batch thus follows without a back-off.
+    /// Records why keys were withheld from a log batch of `key_count` keys. Returns the error only
+    /// if all keys failed, so that the caller does not back off after a partial success.
     fn finish_batch(&mut self, failures: KeyFailures, key_count: usize) -> Result<(), NodeError> {
         let Some(error) = failures.error else {
             return Ok(());

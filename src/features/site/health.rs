@@ -300,7 +300,7 @@ impl SiteService {
         };
 
         // If the link fails only because no status reports arrive, hide any earlier error. An
-        // operator would mistake that error for the cause of the failure.
+        // operator would otherwise mistake it for the cause.
         let shown_error = if link_status.is_failing || failure_reason.is_none() {
             link_status.last_error.as_ref()
         } else {

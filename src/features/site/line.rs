@@ -1,7 +1,7 @@
 //! An HTTP connection to the other site, a cluster with which this one replicates buckets. It
 //! connects to one of that site's machines, and tries the next machine after a failure.
 //!
-//! This machine contacts only the servers in its allowlist, the `may_call` setting.
+//! A remote address is used only if it is in this machine's allowlist, the `may_call` setting.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,8 +27,8 @@ use ringfort_runtime::settings::calls::{CallError, IsolatedCopyError, OutboundCo
 
 /// A call fails if the other site sends no data for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The delay before this site retries a format level (a version of the data format) that the other
-/// site refused. The other site may have been upgraded by then.
+/// How long this site sends the base data format after the other site has refused a newer one. It
+/// then tries the newer format again, in case the other site has been upgraded.
 const LEVEL_RETRY_DELAY: Duration = Duration::from_secs(3600);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
@@ -54,8 +54,8 @@ pub enum SiteConnectionError {
     Isolated(#[from] IsolatedCopyError),
     #[error(transparent)]
     Connect(#[from] CallError),
-    /// The machine's certificate is not signed by the certificate authority that the other site
-    /// named in its invite to link the sites.
+    /// The machine's certificate is not signed by the certificate authority in the other site's
+    /// invite.
     #[error(
         "{0}; a proxy must not inspect this connection; if that site has replaced its authority, link again"
     )]
@@ -79,7 +79,7 @@ pub(super) struct SiteConnection<'s> {
     pub(super) retry_after: Duration,
     /// Whether an attempt of the last call got no response, even if a later attempt succeeded.
     pub(super) has_lost_response: bool,
-    /// The format level that both sites accept, according to the last reply.
+    /// The newest format level (data format version) that both sites accept, as of the last reply.
     pub(super) format_level: FormatLevel,
     /// When the other site last refused this site's newest format level.
     level_refused_at: Option<Instant>,
@@ -105,9 +105,8 @@ pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, Ad
     let validate = |address: &String| {
         let address = address.trim().trim_end_matches('/');
 
-        // Require HTTPS, except for the local host. `Endpoint::new` enforces this rule, because it
-        // accepts only the local host and the hosts in `allowlist`. That list holds the address's
-        // host for HTTPS, and is empty for plain HTTP.
+        // Require HTTPS, except for localhost. `Endpoint::new` accepts only localhost and the hosts
+        // in `allowlist`, so put the host into that list only if the address uses HTTPS.
         let allowlist = host_and_port(address)
             .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
         let is_valid = address.len() <= ADDRESS_BYTES_MAX
@@ -191,9 +190,9 @@ impl<'s> SiteConnection<'s> {
         self.call_with_fallback(call, IDLE_TIMEOUT).await
     }
 
-    /// Sends a call at this site's newest format level. If the other site refuses that level, sends
-    /// the call again at `BASE_FORMAT_LEVEL`. A site that runs an earlier release refuses levels
-    /// that it does not know.
+    /// Sends a call at this site's newest format level, or at `BASE_FORMAT_LEVEL` if the other site
+    /// refuses the newest one or did so recently. An older release refuses levels that it does not
+    /// know.
     async fn call_with_fallback(
         &mut self,
         call: Call,
@@ -227,8 +226,9 @@ impl<'s> SiteConnection<'s> {
             .await
     }
 
-    /// Tries the addresses in order until one responds. Connecting successfully is not enough,
-    /// because a forwarded port may accept connections while the machine behind it is down.
+    /// Tries the addresses in turn until one responds with success or a 4xx status. A failure after
+    /// connecting also moves on to the next address, because a forwarded port may accept
+    /// connections while the machine behind it is down.
     async fn try_each_address(
         &mut self,
         body: Bytes,

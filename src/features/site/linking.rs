@@ -282,11 +282,10 @@ impl SiteService {
                 BucketContents::default()
             };
 
-            // The app (the JavaScript code deployed to this cluster) may write to this bucket.
-            // Restoring this site from a backup also rolls back the app's state, such as a counter
-            // from which it generates keys. The app may then generate keys that the other site
-            // already holds, and overwrite their values. A suspended app cannot do that, because it
-            // does not run until an admin starts it.
+            // After a restore from a backup, the deployed app may overwrite newer values on the
+            // other site: its state was rolled back too, so it may generate keys that it has
+            // already used. A suspended app is no risk, because it does not run until an admin
+            // starts it.
             let state = self.control.state();
             let may_overwrite = !may_merge
                 && !state.sections.site_app_state.is_suspended
@@ -344,9 +343,11 @@ impl SiteService {
         Ok(contents)
     }
 
-    /// Requests the link settings and buckets that the other site offers. Tries the invite's secret
-    /// first, and the link's secret if the first is rejected. Returns the connection that
-    /// succeeded, the settings from this site's point of view, and the other site's buckets.
+    /// Requests the other site's offer. Authenticates with the invite's secret, or with the link's
+    /// secret if the invite's is rejected.
+    ///
+    /// Returns the connection that succeeded, the link's terms from this site's point of view, and
+    /// the other site's buckets.
     async fn fetch_offer<'s>(
         &self,
         invite_connection: SiteConnection<'s>,
@@ -403,7 +404,7 @@ impl SiteService {
     }
 
     /// Removes the link and any open invite from this site. The buckets are not removed. Fails with
-    /// 409 while changes are waiting to be sent, unless `accept_loss` is set.
+    /// 409 if there may be unsent changes, unless `accept_loss` is set.
     pub async fn remove_link(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
         self.control.raft.catch_up().await?;
 

@@ -296,9 +296,9 @@ impl SiteService {
             }
         }
 
-        // Log the changes for this site's sinks (its outgoing change feeds) before merging, except
-        // in `map` buckets. If the merge came first, a crash between the two steps would lose the
-        // log entries: the retry would find the objects already merged, and see no change to log.
+        // Log the changes for this site's own sinks before merging. In the other order, a crash
+        // between the two steps would lose the log entries, because the retry would see no change.
+        // Changes to `map` buckets are logged later.
         let logged_objects = self
             .log_selected_objects(
                 view,
@@ -321,9 +321,9 @@ impl SiteService {
             }
         }
 
-        // Log the changes of `map` buckets only after the merge, because a sink reads the merged
-        // value when it delivers such a change. A crash cannot lose these log entries: a retry logs
-        // a `map` change even if the object is already merged.
+        // Log the changes to `map` buckets after the merge, because a sink reads the merged value
+        // when it delivers such a change. This order is crash-safe: a retry logs a `map` change
+        // even if the object is already merged.
         merge_result.merged_count = self
             .log_selected_objects(
                 view,
@@ -338,10 +338,11 @@ impl SiteService {
         merge_result
     }
 
-    /// Validates an object from the other site. Returns `None` if the other site must read the
-    /// object again, because it could revive a deleted value. That risk exists if, since this site
-    /// reported `purge_floors`, it has purged tombstones in the key's partition or moved that
-    /// partition.
+    /// Validates an object from the other site.
+    ///
+    /// Returns `None` if the key's partition has moved or has had tombstones purged since this site
+    /// reported `purge_floors`. The object could then revive a deleted value, so the other site
+    /// must read it again.
     fn validate_object(
         &self,
         view: &View,

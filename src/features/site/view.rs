@@ -20,8 +20,8 @@ pub struct InviteRequest {
     /// direction of the existing link, or both directions if there is no link yet.
     #[serde(default)]
     pub direction: Option<Direction>,
-    /// The addresses at which the other site reaches this one. If empty, the addresses of all
-    /// machines are used.
+    /// The addresses at which the other site reaches this one. If empty, the addresses of up to 16
+    /// of this cluster's machines are used.
     #[serde(default)]
     #[schemars(length(max = 16))]
     pub addresses: Vec<String>,

@@ -86,9 +86,9 @@ impl FileInfo {
         self.hasher.digest()
     }
 
-    /// Whether the file ends with a line break, which shows that its last line was not cut off.
-    /// Returns `None` for compressed files and archives, such as gzip files and spreadsheets. Their
-    /// decoders detect truncation themselves.
+    /// Whether the file ends with a line break, a sign that it was not truncated. Returns `None`
+    /// for compressed files and archives (including spreadsheets), whose decoders detect
+    /// truncation.
     pub(super) fn ends_in_newline(&self) -> Option<bool> {
         compressed::unpack_advice(&self.first_bytes)
             .is_none()
@@ -170,8 +170,8 @@ pub(super) async fn fetch(
     Ok(file_info?.map(|file_info| (file, file_info)))
 }
 
-/// Sends a GET request for the source's URL, and follows redirects. The source's secret (its
-/// credential) is sent only to the scheme, host and port of that URL.
+/// Sends a GET request for the source's URL, and follows redirects. The source's secret is dropped
+/// at the first redirect to another origin.
 async fn get_following_redirects(
     source: &Source,
     etag: Option<&str>,

@@ -1,5 +1,5 @@
-//! The alarm, the metrics and the support bundle part for sources, which import files into buckets
-//! on a schedule. None of them quotes a file's contents.
+//! Reports the health of sources (scheduled imports of a file into a bucket) through an alarm,
+//! metrics and the support bundle. These reports never quote a file's contents.
 
 use std::sync::atomic::Ordering;
 

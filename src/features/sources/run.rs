@@ -123,9 +123,9 @@ impl Sources {
         let state = self.control.state();
         let (source, task) = state.source(name).ok()?;
 
-        // An unchanged file is normally skipped, with two exceptions. A bucket with a TTL needs the
-        // import, because its rows may have expired. A manual run always imports the file, so that
-        // an operator can repair the bucket.
+        // An unchanged file is normally skipped. Import it anyway if the bucket has a TTL, because
+        // its rows may have expired. Also import it in a manual run, so that an operator can repair
+        // the bucket.
         let may_skip_unchanged_file = |bucket: &&Bucket| {
             bucket.definition.ttl_ms.is_none()
                 && task.run.as_ref().is_some_and(|run| !run.is_manual)
@@ -268,9 +268,10 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Updates the bucket to match a file. If the file fails a safety check, it is marked as
-    /// blocked until an operator approves it. A blocked file never causes rows to be removed.
-    /// Whether its rows are stored depends on which check failed.
+    /// Imports a file into the bucket.
+    ///
+    /// A file that fails a safety check is blocked until an operator approves it. No rows are
+    /// removed for a blocked file, but some kinds of failure still let its rows be stored.
     async fn apply_file(&mut self, file: File, file_info: FileInfo) -> Result<(), RunFailure> {
         let definition = &self.source.definition;
         let hash = file_info.hash();
@@ -364,15 +365,14 @@ impl Attempt<'_> {
 
         self.import_state.key_count_before_block = None;
 
-        // Recording the import in `imported_file` lets later runs skip an unchanged file. Do not
-        // record it if rows were rejected without an operator's approval. Do not record it on a
-        // retry either: writes from an earlier attempt on another node may still be in flight, and
-        // could change the bucket after this import.
+        // Later runs may skip an unchanged file only if this import is complete. It is not complete
+        // if rows were rejected without an operator's approval. A retry never counts as complete,
+        // because writes from an earlier attempt may still be in flight.
         let is_complete_import =
             self.lease.attempt_number == 1 && (self.run.counts.rejected == 0 || is_approved);
 
-        // Do not record the import for a bucket with a TTL. If that TTL is later removed, the next
-        // run must not skip the file: it has to rewrite these rows without an expiry.
+        // Do not let later runs skip the file if the bucket has a TTL. Even after that TTL is
+        // removed, the rows must be rewritten to clear their expiry.
         let has_no_ttl = bucket.definition.ttl_ms.is_none();
         let row_count = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
         let imported_file = ImportedFile {

@@ -132,8 +132,8 @@ impl Sources {
         ))
     }
 
-    /// Returns the cluster's metadata, or fails if it has no such source. If the source is unknown,
-    /// first catches up with the Raft leader. Another node may just have created the source.
+    /// Returns the cluster's metadata, or fails if it has no source `name`. Catches up with the
+    /// Raft leader before failing, because another node may just have created the source.
     pub(super) async fn state_with_source(&self, name: &str) -> Result<Arc<State>, NodeError> {
         if self.control.state().source(name).is_err() {
             let _catch_up_result = self.control.raft.catch_up().await;

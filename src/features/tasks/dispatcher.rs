@@ -139,9 +139,9 @@ impl Dispatcher {
         file.update(sync).await
     }
 
-    /// If this node is the leader, returns its term and node id. Also returns the milliseconds
-    /// since a majority last confirmed its leadership. The local dispatcher always counts as the
-    /// leader.
+    /// Returns this node's identity as the leader, and the milliseconds since a majority last
+    /// confirmed its leadership. Returns `None` if it is not the leader. The local dispatcher
+    /// always counts as the leader.
     pub(super) fn leadership(&self) -> Option<(Leader, u64)> {
         let Backend::Raft(raft_group) = &self.backend else {
             return Some((Leader::default(), 0));
@@ -185,8 +185,8 @@ impl Dispatcher {
     /// Collects the scheduler's pending commands, and commits them. The scheduler repeats a failed
     /// command at the next poll.
     ///
-    /// Skips the commands of each task for which `is_on_hold` returns true. No run of such a task
-    /// starts, just as if the cluster were down.
+    /// Drops the changes to each task for which `is_on_hold` returns true, so that none of its runs
+    /// start.
     pub(super) async fn poll(&self, wall_ms: u64, is_on_hold: impl Fn(&str) -> bool) {
         if self.tasks().was_ever_used() {
             let mut commands = self

@@ -33,9 +33,8 @@ impl TaskService {
         }));
     }
 
-    /// Returns the name and failure reason of each failing task with this `placement` (on one node,
-    /// or on each node). Sources (scheduled file imports) are left out, because they have their own
-    /// alarm.
+    /// Returns the name and failure reason of each failing task with this `placement`. Omits
+    /// sources (scheduled file imports), which have their own alarm.
     fn failing_tasks(&self, placement: On) -> Vec<(String, String)> {
         let state = self.control.state();
         let now_ms = self.cluster.earliest_time_ms();

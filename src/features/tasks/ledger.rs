@@ -53,8 +53,8 @@ struct LedgerPage {
 }
 
 impl TaskService {
-    /// Returns a row's position in its ledger. For a task that runs on each node, also returns this
-    /// node's name.
+    /// Returns the string that orders a row within its ledger. For a task that runs on each node,
+    /// also returns this node's name.
     fn position_and_node(&self, task: &Task, row: &LedgerRow) -> (String, Option<String>) {
         let identity = &self.cluster.identity;
         match task.definition.runs_on {
@@ -166,9 +166,9 @@ impl TaskService {
         // that moves from the `Task` to the bucket.
         let task = self.find_task(name).await?;
 
-        // For a task that runs on each node, a row's position starts with its scheduled time. A
-        // wrong clock may have dated some rows in the future. List those rows last; at the top,
-        // they would hide the latest runs until that date.
+        // The rows of a task that runs on each node are ordered by scheduled time, and a wrong
+        // clock may have dated some in the future. List those last. Otherwise they would stay at
+        // the top, above the latest runs.
         let first_future_position = format!(
             "{:016x}",
             self.cluster.earliest_time_ms() + CLOCK_STEP_MS_MAX

@@ -1,10 +1,11 @@
 //! The background work for scheduled tasks. Each node polls its schedulers, and competes with the
-//! other nodes to run the tasks that have a `call`. A `call` names what to run: the URL of an
-//! external program, a function of the deployed app, or a source (a file import). A task has one
-//! run per scheduled time, and a run has one or more attempts. A node holds a lease on each attempt
-//! that it executes.
+//! other nodes to run the tasks that have a `call` target. The target is the URL of an external
+//! program, a function of the deployed app, or a source (a file import).
 //!
-//! In a cluster without tasks and programs, this module sets no timer and sends no message.
+//! A task has one run per scheduled time, and a run has one or more attempts. A node holds a lease
+//! on each attempt that it executes.
+//!
+//! Until the cluster has its first task or program, this module sets no timer and sends no message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -94,9 +95,8 @@ impl TaskService {
         }
     }
 
-    /// Whether the task is on hold, and so must not run. This happens only in a cluster that was
-    /// restored from a backup as a copy of another cluster. The hold ends when an operator promotes
-    /// the copy to replace the original.
+    /// Whether the task must not run because this cluster is a copy restored from a backup. The
+    /// hold ends when an operator promotes the copy to replace the original cluster.
     fn is_on_hold(&self, name: &str) -> bool {
         let state = self.control.state();
         state
@@ -196,9 +196,10 @@ impl TaskService {
         }
     }
 
-    /// Renews the attempt's lease until the attempt is over. While there is no Raft leader,
-    /// renewals fail and are retried, and the attempt keeps running. Its result is still accepted
-    /// afterwards, unless another node has taken over the run.
+    /// Renews the attempt's lease until the attempt is over.
+    ///
+    /// Keeps retrying while there is no Raft leader, so that the attempt can continue. Its result
+    /// is still accepted later, unless another node has taken over the run.
     async fn keep_renewing_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
@@ -207,9 +208,9 @@ impl TaskService {
                 Err(NodeError::Control(_)) => {
                     drop(renewer);
 
-                    // The lease has ended. Returning from this function cancels the attempt. Wait
-                    // one more interval first, because the attempt's result may be in flight, or
-                    // the program may be about to respond.
+                    // The lease has ended, and returning cancels the attempt. Wait one more
+                    // interval first, because the attempt's result or the program's response may be
+                    // in flight.
                     return sleep(HEARTBEAT_INTERVAL).await;
                 }
                 Err(_no_leader) => {}
@@ -365,9 +366,8 @@ impl TaskService {
         };
 
         if status == StatusCode::ACCEPTED {
-            // Status 202 means that the program reports the result itself later. Wait here
-            // indefinitely. The caller drops this future when the lease ends or the time limit
-            // passes.
+            // With status 202, the program reports the result itself later. Wait until the caller
+            // drops this future, at the end of the lease or the time limit.
             return std::future::pending().await;
         }
 

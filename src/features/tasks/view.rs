@@ -59,9 +59,9 @@ impl TaskService {
     pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
         let mut task = self.find_task(name).await?;
 
-        // Always show the definition from the cluster's metadata. A task that runs on each node
-        // also has a local copy, which lags briefly behind changes. A client that edited the stale
-        // definition and saved it would undo the latest change.
+        // Show the definition from the cluster's metadata, because this node's copy of a per-node
+        // task may lag behind. A client that edited and saved a stale definition would undo the
+        // latest change.
         if let Some(cluster_task) = self.cluster_dispatcher.tasks().by_name.get(name) {
             task.definition = cluster_task.definition.clone();
         }
@@ -74,8 +74,8 @@ impl TaskService {
         ))
     }
 
-    /// Returns a task. If the task is unknown, first catches up with the Raft leader. Another node
-    /// may just have created the task.
+    /// Returns the task `name`. Catches up with the Raft leader before failing, because another
+    /// node may just have created the task.
     pub(super) async fn find_task(&self, name: &str) -> Result<Task, NodeError> {
         if !self
             .dispatcher_for_task(name)

@@ -92,8 +92,8 @@ pub(super) async fn run(watches: Arc<Watches>, watched_bucket: Arc<WatchedBucket
             Some(completed) = driver.in_flight_requests.next() => driver.handle_completed_request(completed),
         }
 
-        // Yield to the runtime. In a single-node cluster every read completes immediately, so this
-        // loop could starve the clients' tasks.
+        // Without this yield point, the loop could starve the clients' tasks in a single-node
+        // cluster, where every read completes immediately.
         tokio::task::consume_budget().await;
     }
 

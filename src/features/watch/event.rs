@@ -120,9 +120,10 @@ impl KeyChange {
             .chain(&self.sibling_bodies)
     }
 
-    /// Renders the change as one line of JSON. If `with_value` is set, the value is included in the
-    /// first field that fits it: `value` for JSON that all common parsers accept, `text` for UTF-8,
-    /// or `value_b64`.
+    /// Renders the change as one line of JSON.
+    ///
+    /// If `with_value` is set, includes `single_value` in one of three fields: `value` for JSON
+    /// that all common parsers accept, `text` for other UTF-8, or else `value_b64`.
     pub fn to_json(&self, with_value: bool) -> String {
         let key = std::str::from_utf8(&self.key).ok();
         let mut event = ChangeEvent {

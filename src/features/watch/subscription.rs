@@ -80,8 +80,10 @@ impl Watches {
     }
 
     /// Subscribes to the keys under `prefix`. The stream resumes after the event `resume_after` if
-    /// it can. If it cannot, its first event is [`Event::Reset`]. Fails if the bucket is missing or
-    /// is a file bucket. Also fails if this node already watches too many buckets.
+    /// possible, and otherwise starts with [`Event::Reset`].
+    ///
+    /// Fails if the bucket is missing or is a file bucket, or if the node's or the caller's limit
+    /// on watched buckets is reached.
     pub async fn subscribe(
         self: &Arc<Self>,
         caller: &Caller,

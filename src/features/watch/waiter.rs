@@ -25,9 +25,10 @@ pub struct KeyWaiter {
 }
 
 impl Watches {
-    /// Starts to listen for changes of a key. Call this before reading the key; with the opposite
-    /// order, a change between the two calls is missed. Fails if the bucket is missing, or if too
-    /// many buckets are watched.
+    /// Starts to listen for changes of a key. Fails if the bucket is missing, or if too many
+    /// buckets are watched.
+    ///
+    /// Call this before reading the key. Otherwise a change between the two calls would be missed.
     pub async fn create_waiter(
         self: &Arc<Self>,
         caller: &Caller,
@@ -59,8 +60,8 @@ impl KeyWaiter {
         self.latest_read.has_changed().is_err()
     }
 
-    /// Waits until the key's value differs from `last_value`, and returns the new value.
-    /// `last_value` must come from a quorum read.
+    /// Waits until the key's value differs from `last_value` or the watch ends, and returns the
+    /// current value. `last_value` must come from a quorum read.
     pub async fn wait_for_change(
         &mut self,
         last_value: Option<&ReadValue>,
@@ -99,8 +100,8 @@ impl KeyWaiter {
                 _ => self.kv.get_for_watch(&self.bucket_name, &self.key).await?,
             };
 
-            // Return even an unchanged value if the channel has closed (`Ok(Err(_))`). It closes
-            // when the node stops or the bucket is replaced.
+            // `Ok(Err(_))` means that the watch has ended, because the node is stopping or the
+            // bucket was removed or replaced.
             if Keys::state_tag(current_value.as_ref()) != last_state_tag
                 || matches!(wait_result, Ok(Err(_)))
             {

@@ -14,10 +14,10 @@ use ringfort_proto::control::credential::Credential;
 #[derive(Clone, Copy)]
 pub struct FileBodyMarker;
 
-/// Checks the credential before each chunk of a download. If the credential is no longer valid, the
-/// body fails with an error. Ending the body normally would make a partial download appear
-/// complete. Event streams are exempt: they check access themselves, and report the reason to the
-/// client.
+/// Checks the credential before each chunk of a download. If it is no longer valid, the body fails
+/// with an error, so that the partial download does not look complete.
+///
+/// Event streams are exempt, because they check access themselves.
 pub fn abort_on_access_loss(
     node: &Node,
     credential: Option<Credential>,

@@ -15,7 +15,7 @@ use ringfort_observe::refusals::{Refusal, RefusalDetails};
 use ringfort_runtime::caller::Caller;
 
 /// Records `response` as a refusal if it is an authentication or permission failure. On routes that
-/// devices use, also records any other error that is not routine.
+/// read or write values, also records any other error that is not routine.
 pub(super) fn count_if_notable(
     node: &Node,
     RequestSummary {
@@ -91,8 +91,8 @@ pub(super) fn count_refused_operation(
     }
 }
 
-/// Classifies why a token was refused. Returns `None` for any other refusal, such as the code
-/// `device_blocked`: an admin has blocked that device on purpose.
+/// Classifies why a token was refused. Returns `None` if the token was not the problem, for example
+/// if an admin has blocked the device.
 fn token_refusal_cause(code: &str, credential: &PresentedCredential) -> Option<RefusalCause> {
     match (code, credential) {
         ("unauthorized", PresentedCredential::NoToken { .. }) => Some(RefusalCause::MissingToken),

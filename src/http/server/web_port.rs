@@ -58,10 +58,9 @@ impl WebPort {
     ) -> Option<Self> {
         let node = server.node.clone()?;
 
-        // Choose the IP addresses on which to open the web port. Overlapping addresses, such as
-        // `0.0.0.0` and `127.0.0.1`, cannot share a port, so keep only the first in this order:
-        // wildcard addresses first and loopback addresses last, then HTTPS before HTTP, then IPv6
-        // before IPv4.
+        // Overlapping addresses, such as `0.0.0.0` and `127.0.0.1`, cannot share a port. So sort
+        // the addresses by preference, and then skip each one that an earlier one covers. Wildcard
+        // addresses come first and loopback addresses last. Ties go to HTTPS, then to IPv6.
         let mut candidate_addresses = Vec::from_iter(
             listeners
                 .iter()

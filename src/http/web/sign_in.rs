@@ -1,7 +1,7 @@
-//! Signs users in on the web port, which serves the pages of the deployed app. The sign-in reuses
-//! the session of the admin console: browsers send a host's cookie to all ports of that host. Users
-//! therefore never type a password on an origin where the app's scripts run. The browser takes this
-//! route:
+//! Signs users in on the web port, which serves the pages of the deployed app. Users sign in on the
+//! admin console, so they never type a password on an origin where the app's scripts run. The
+//! console's session also works here, because browsers send a host's cookies to all of its ports.
+//! The browser takes this route:
 //!
 //! ```text
 //! private page, 401 -> console /sign-in/app (-> /sign-in) -> /_ringfort/return -> the page
@@ -54,8 +54,8 @@ pub(super) fn sign_in_required_error() -> Problem {
     gate::unauthorized("this needs a sign-in")
 }
 
-/// Returns the signed-in user. Fails unless the request passes the CSRF check and the user has a
-/// required scope.
+/// Returns the signed-in user. Fails if there is none, if the request fails the CSRF check, or if
+/// the user has no scope that permits the request.
 pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Problem> {
     let caller = session_user(node, request).ok_or_else(sign_in_required_error)?;
     check_origin(request)?;
@@ -115,8 +115,8 @@ fn check_origin(request: &Request) -> Result<(), Problem> {
     Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail))
 }
 
-/// Serves the paths below `/_ringfort/`. `request` is `&mut` only to keep the future `Send`. A
-/// `&Request` is not `Send`, because a body is not `Sync`.
+/// Serves the paths below `/_ringfort/`. `request` is `&mut` only because a `&Request` is not
+/// `Send`, and the future must be.
 pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Response, Problem> {
     match request.uri().path() {
         "/_ringfort/sign-out" if is_navigation(request) => Err(Problem::bad_request(
@@ -253,8 +253,8 @@ fn sign_in_url(node: &Node, request: &Request, return_path: &str) -> Result<Stri
     ))
 }
 
-/// Returns the URL to which the console sends a user after the sign-in: the path in the request's
-/// `next` parameter, on the web port.
+/// Returns the URL on the web port to which the console sends a user after the sign-in. It leads to
+/// the path in the request's `next` parameter, usually by way of `RETURN_PATH`.
 pub fn return_url(
     node: &Node,
     peer: Option<Peer>,
@@ -267,9 +267,9 @@ pub fn return_url(
         listener.listen.address.port()
     })?;
 
-    // `RETURN_PATH` fails without the session cookie, which is valid only for the console's scheme
-    // and host. If the app's pages use a different scheme or host, link directly to the page. The
-    // page then starts its own sign-in.
+    // If the app's pages use another scheme or host than this request, the session cookie does not
+    // reach them and `RETURN_PATH` would fail. In that case, link directly to the page, which
+    // starts its own sign-in.
     let settings = node.configuration.current();
     let needs_sign_in = match settings.web.host() {
         Some(host) => host::url_safe_host(headers, uri)

@@ -28,16 +28,18 @@ const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 pub struct ForeignObject {
     pub key: IndexKey,
     pub object: Object,
-    /// This cluster's purge floor for the partition, taken just before the object was read from its
-    /// source. The floor rises with each tombstone purge. An owner with a higher floor refuses the
-    /// object, because the merge could resurrect a deleted value.
+    /// The partition's purge floor (a number that rises with each tombstone purge) in this cluster,
+    /// taken just before the object was read from its source. An owner with a higher floor refuses
+    /// the object, because the merge could resurrect a deleted value.
     pub purge_floor: u64,
 }
 
 impl Keys {
-    /// Merges the objects, and returns one result for each. `true` means that the object is durable
-    /// on a quorum. `false` means that a tombstone purge or a change of owners intervened, and the
-    /// caller must read the object again. An error means that too few owners accepted the object.
+    /// Merges the objects, and returns one result for each:
+    /// - `Ok(true)`: the object is durable on a quorum.
+    /// - `Ok(false)`: tombstones were purged, the owners changed or the bucket was removed. To
+    ///   retry, the caller must read the object from its source again.
+    /// - `Err`: too few owners accepted the object.
     pub async fn merge_foreign_objects(
         &self,
         view: &View,

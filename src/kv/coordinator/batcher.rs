@@ -15,8 +15,8 @@ use tokio::time::timeout;
 
 use ringfort_base::tasks::request_queue;
 
-/// The maximum number of batches that run at once. The next batch collects more requests while it
-/// waits for a permit.
+/// The number of permits, which limits how many batches run at once. A batch keeps collecting
+/// requests while it waits for a permit, for at most `WAIT_MAX`.
 const CONCURRENT_BATCHES_MAX: usize = 2;
 /// The longest time that a batch waits for more requests and for a permit. After that it starts
 /// without a permit, so that batches stuck on a slow replica do not block it.
@@ -26,9 +26,9 @@ const WAIT_MAX: Duration = Duration::from_millis(2);
 const TARGET_LEN_MAX: usize = 16;
 
 pub(crate) struct Batcher<T> {
-    /// The batch that still accepts requests. The reference is weak, so only the [`NewBatch`] owns
-    /// the requests. If the Tokio runtime shuts down and drops the batch's task, the requests are
-    /// dropped too. Their callers therefore do not wait forever for a response.
+    /// The batch that still accepts requests. The reference is weak, so that the requests are
+    /// dropped if the Tokio runtime drops the batch's task at shutdown. Otherwise their callers
+    /// would wait forever.
     open_batch: Mutex<Weak<OpenBatch<T>>>,
     load: Arc<LoadTracker>,
 }
@@ -57,8 +57,8 @@ pub struct NewBatch<T> {
     load: Arc<LoadTracker>,
 }
 
-/// A batch's permit to run, one of [`CONCURRENT_BATCHES_MAX`]. A batch releases the permit by
-/// setting it to `None`, so that the next batch can start.
+/// A batch's permit to run (see [`CONCURRENT_BATCHES_MAX`]). The batch sets it to `None` to let the
+/// next batch start.
 pub type BatchPermit = Option<RunningBatch>;
 
 pub struct RunningBatch {

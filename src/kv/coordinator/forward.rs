@@ -118,9 +118,8 @@ struct ForwardAttempt<'r> {
     last_failure: Option<ForwardFailure>,
 }
 
-/// Converts an owner's failure into an input for the state machine. A failure that every owner
-/// would report ends the write. After a failure that is local to one owner, the next owner is
-/// tried.
+/// Converts an owner's failure into an input for the state machine: `Rejected` if every owner would
+/// fail in the same way, or `LocalFault` if the next owner is worth trying.
 fn input_for_failure(failure: &ForwardFailure) -> forward::Input {
     match failure {
         ForwardFailure::Refused(_) | ForwardFailure::TooLarge { .. } => forward::Input::Rejected,

@@ -1,7 +1,6 @@
 //! Coordinates a quorum read across the key's owners (replicas). The request's task reads the local
-//! copy, and then hands the read to a batch (see `batch`). The batch exchanges the messages with
-//! the other owners. The batch keeps running after the client has its response, until read repair
-//! has updated the stale owners.
+//! copy, and then hands the read to a batch (see `batch`), which exchanges the messages with the
+//! other owners. Read repair of stale owners may continue there after the client has its response.
 //!
 //! A *view* is a node's copy of the cluster's configuration, as of one Raft log entry. The *view
 //! index* is the index of that entry. A partition's *epoch* is the version of its owner assignment.
@@ -162,22 +161,22 @@ pub(crate) struct CoordinatedRead {
     deadline: MonotonicTime,
     bucket_info: BucketInfo,
     view: Arc<View>,
-    /// The partition's purge floor at the start of the read. The floor is a number that rises when
-    /// tombstones are purged. Read repair sends this value. An owner with a higher floor refuses
-    /// the repair, because the object could resurrect a deleted value.
+    /// The partition's purge floor (a number that rises with each tombstone purge) at the start of
+    /// the read. An owner with a higher floor refuses a read repair, because the repair could
+    /// resurrect a deleted value.
     purge_floor: u64,
     state_machine: Read,
-    /// Whether this read measures which owners are fastest, so that later reads can prefer them.
-    /// Only a read that was sent to all owners does so. An owner counts as fast if it responds
-    /// before the client gets its result.
+    /// Whether an owner that responds now is recorded as fast, so that later reads prefer it. This
+    /// is true only for a read that was sent to all owners, and only until the client gets its
+    /// result.
     is_sampling_latency: bool,
     /// The highest view index among the owners that refused the read as stale.
     newest_view_index: u64,
     /// The owners from which the batch must request a digest (the causal context of their copy,
     /// without the value).
     digest_owners: Owners,
-    /// The pending responses to requests that this read sent itself. The batch takes them over and
-    /// awaits them.
+    /// The pending results of this read's own requests and local merges. The batch takes them over
+    /// and awaits them.
     in_flight: Vec<BoxedFuture<OwnerResponse>>,
     /// The channel to the client's task. `None` once the result has been sent.
     sender: Option<oneshot::Sender<ReadResult>>,
@@ -263,9 +262,9 @@ impl CoordinatedRead {
         }))
     }
 
-    /// Whether the read must keep running. It ends early if its client disconnects before getting
-    /// the result. Abandoned reads could otherwise pile up, because the limit on concurrent
-    /// requests counts only connected clients.
+    /// Whether the read must keep running. A read stops if its client disconnects before getting
+    /// the result. Otherwise abandoned reads could pile up, because the limit on concurrent
+    /// requests does not count them.
     fn has_work(&self) -> bool {
         !self.state_machine.is_done()
             && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)

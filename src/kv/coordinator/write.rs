@@ -66,10 +66,10 @@ impl Keys {
         &self,
         request: &WriteRequest,
     ) -> Result<LocalWrite, NodeError> {
-        // An `lww` write needs a correct timestamp, so wait until this node has checked its clock
-        // against a peer. The wait costs nothing if the write needs other owners, because it cannot
-        // succeed until a peer responds. Without the wait, the write could be stored here with a
-        // wrong timestamp, and be replicated later.
+        // Before an `lww` write, wait until this node has learned the cluster's time from a peer.
+        // Otherwise the write could be stored with a wrong timestamp and replicated later. A write
+        // that needs only one acknowledgement does not wait, because it can succeed without any
+        // peer.
         let needs_other_owners = || {
             self.view()
                 .bucket_info(request.key.bucket())
@@ -174,14 +174,16 @@ impl Keys {
         Ok(Some(receiver))
     }
 
-    /// Fetches the versions that the write replaces, and returns how to apply the write.
+    /// Reads the key from a quorum if the write needs that, merges the result into the local copy,
+    /// and returns how to apply the write. The read runs if:
     ///
-    /// - A write replaces the versions that the client has read. If the client sent no causal
-    ///   context, the write replaces all current versions.
-    /// - An `lww` write needs no fetch, because its timestamp decides what it replaces. It still
-    ///   reads first if it is forwarded or has an idempotency key, because a second owner may then
-    ///   apply the same write (see [`PreWriteRead`]).
-    /// - A client's condition, such as `If-Match`, is always checked against a quorum.
+    /// - the client has read versions that this node lacks;
+    /// - the write has a condition, such as `If-Match` (except `OlderThan` in an `lww` bucket);
+    /// - a write to a `siblings` bucket has no causal context, and so replaces all current
+    ///   versions;
+    /// - the write is to a `map` bucket; or
+    /// - an `lww` write is forwarded or has an idempotency key, so that a second owner may apply it
+    ///   too (see [`PreWriteRead`]).
     async fn read_before_write(
         &self,
         request: &WriteRequest,
@@ -215,10 +217,7 @@ impl Keys {
             return Ok(MintRule::Always);
         }
 
-        // Decide whether a failed read fails the write. If the write quorum W is at least the read
-        // quorum R, a write without a read quorum has no write quorum either. Require the read in
-        // that case, so that the write fails before it has any effect. In a `siblings` bucket,
-        // `is_read_required` stays as computed above.
+        // Decide whether a failed read fails the write, and how long the read may take.
         let view = self.view();
         let quorum_sizes = view
             .bucket_info(key.bucket())
@@ -228,6 +227,8 @@ impl Keys {
         let (is_read_required, deadline) = if is_read_required || update.kind == Kind::Siblings {
             (is_read_required, request.deadline)
         } else if quorum_sizes.w >= quorum_sizes.r {
+            // With W >= R, a write without a read quorum has no write quorum either. Require the
+            // read, so that such a write fails before it has any effect.
             (true, request.deadline)
         } else if self.lacks_read_quorum(key) {
             return Ok(MintRule::Always);
@@ -347,8 +348,8 @@ pub struct CoordinatedWrite {
     sync_step: Option<WriteStep>,
     /// The `sync_number` of the newest [`WriteStep::Sync`].
     last_sync_number: u32,
-    /// An owner that refused the write because of an outdated purge floor. This node must read its
-    /// local copy again, and send that copy to the owner.
+    /// An owner that refused the write because this node's purge floor was outdated. This node must
+    /// read its local copy again, and send that copy to the owner.
     resend_to: Option<NodeId>,
     /// How many times the process had been paused (suspended or stalled) when the write began.
     pause_count_at_start: u64,
@@ -494,8 +495,8 @@ impl CoordinatedWrite {
     pub(super) fn collect_steps(&mut self, kv: &Keys, emit: &mut dyn FnMut(WriteStep)) {
         self.perform_effects(kv, emit);
 
-        // Resend only after `perform_effects`. The objects that it sends must carry the purge floor
-        // under which they were read, and `reload_object` overwrites `self.purge_floor`.
+        // This must follow `perform_effects`. `reload_object` overwrites `self.purge_floor`, and
+        // objects that were read earlier must still be sent with the earlier floor.
         if let Some(to) = self.resend_to.take() {
             match self.reload_object(kv) {
                 Some(object) => {
@@ -621,22 +622,22 @@ impl CoordinatedWrite {
         newest_object.filter(|object| object.context.covers(self.version.dot))
     }
 
-    /// Recreates the version with a timestamp above `stamp_to_beat`, the timestamp of a version on
-    /// another owner. That version must not win: it may be an older write, timestamped by a clock
+    /// Recreates the version with a timestamp above `stamp_to_beat`, which a version on another
+    /// owner has. Otherwise that version would win, although it may be an older write from a clock
     /// that was ahead.
     ///
-    /// Gives up if the write has a condition. Also gives up if the client may have stopped waiting:
-    /// after a disconnect, a pause of this process, or the deadline. A client that stopped waiting
-    /// may have sent a newer write, which this write must not replace.
+    /// Gives up if the write has a condition, if this node is no longer an owner, or if the client
+    /// may have stopped waiting.
     fn recreate_version(&mut self, kv: &Keys, stamp_to_beat: Stamp) {
+        // After a disconnect, a pause of this process or the deadline, the client may have sent a
+        // newer write, which this write must not replace.
         let must_give_up = self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::pause_count() != self.pause_count_at_start
             || MonotonicTime::now() >= self.request.deadline
             || self.request.update.condition != Condition::None;
 
-        // Recreate the version only if this node is still an owner. A former owner may have dropped
-        // its copy of the key already, so a copy stored now would never be removed. That copy would
-        // block the purge of the key's tombstone.
+        // A former owner may already have deleted its copy of the key. A copy that it stored now
+        // would never be removed, and would block the purge of the key's tombstone.
         let is_owner = kv.owns(&self.request.key);
 
         let WriteRequest { key, update, .. } = &self.request;
@@ -674,8 +675,7 @@ impl CoordinatedWrite {
     }
 
     /// Recreates the change log entry if the bucket's sinks differ in the new view. A new sink
-    /// first receives a full copy of the bucket, and that copy may lack this write. The entry must
-    /// therefore be addressed to the new sink too.
+    /// needs the entry, because its initial copy of the bucket may lack this write.
     fn update_log_entry(&mut self, kv: &Keys) {
         let WriteRequest { key, update, .. } = &self.request;
         let log_target = self.view.change_log_of(key.bucket());
@@ -723,10 +723,9 @@ impl CoordinatedWrite {
             self.view = Arc::clone(view);
             self.update_log_entry(kv);
 
-            // Read the object again in the new epoch. The earlier read may predate a tombstone
-            // purge, and could resurrect a deleted value. New owners would not refuse it, because
-            // they do not know the earlier purge floors. If this node's journal refused the write,
-            // nothing is resent.
+            // Read the object again, because the earlier read may predate a tombstone purge. New
+            // owners do not know the earlier purge floors, so they would accept that object and
+            // resurrect a deleted value.
             if let Some(object) = self.reload_object(kv) {
                 self.state_machine
                     .restart(quorums, object, MonotonicTime::now().as_millis());

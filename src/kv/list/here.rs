@@ -34,9 +34,9 @@ const ROWS_BYTES_MAX: usize = 512 * 1024;
 /// The memory for values that are read ahead, divided equally among the prefetched keys. A value
 /// that exceeds its share is dropped, and read again when the scan reaches it.
 const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
-/// The minimum number of keys to fetch from a partition at a time, if the bucket is partitioned by
-/// key prefix. Consecutive keys then often lie in one partition, which would need many small
-/// fetches. The minimum does not apply to a partition's first fetch.
+/// The minimum number of keys in each fetch from a partition after the first, if the bucket is
+/// partitioned by key prefix. Consecutive keys then often lie in one partition, and would otherwise
+/// take many small fetches.
 const PREFIX_FETCH_LEN_MIN: usize = 32;
 
 /// Describes what a [`LocalScan`] reads.
@@ -408,9 +408,8 @@ impl Keys {
             limit,
             detail,
         } = request;
-        // Limit the lengths of `prefix` and `after_key`, because they are copied for each
-        // partition. A correct sender never exceeds these limits: it truncates a longer
-        // `after_key`, and sends no request for a longer prefix.
+        // Refuse an overlong `prefix` or `after_key`, because both are copied for each partition. A
+        // correct sender never exceeds these limits.
         if prefix.0.len() > KEY_BYTES_MAX || after_key.0.len() > KEY_BYTES_MAX + 1 {
             return into_peer_response(Err(PeerError::TooLarge));
         }

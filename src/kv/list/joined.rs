@@ -27,17 +27,17 @@ pub struct JoinedWalk {
     order: WalkOrder,
 }
 
-/// An unordered walk (see [`JoinedWalk::in_any_order`]) reads this many rows in key order, and then
-/// continues one partition at a time. A small bucket is thus read completely in key order, which
-/// avoids a separate round of requests for each of the 256 partitions.
+/// An unordered walk (see [`JoinedWalk::in_any_order`]) reads at least this many rows in key order
+/// before it switches to one partition at a time. A small bucket ends before the switch, and so
+/// avoids a round of requests for each of the 256 partitions.
 const INITIAL_KEY_ORDER_ROWS: usize = 4000;
 
 enum WalkOrder {
     Key,
     /// Key order for this many more rows, then one partition at a time.
     KeyThenPartition(usize),
-    /// One partition at a time. Holds the current partition, and the last key that was returned in
-    /// key order. The scan of each partition starts after that key.
+    /// One partition at a time. Holds the current partition, and the last key that was returned
+    /// before the switch to this order. Each partition is scanned from after that key.
     Partition(PartitionId, Vec<u8>),
 }
 

@@ -3,9 +3,11 @@
 //! object.
 //!
 //! If an owner fails or stops responding, the walk resumes after the last returned key with other
-//! owners. A failed owner is retried only if there is no quorum without it. The walk also resumes
-//! after the last returned key if an owner has a newer *layout* (assignment of partitions to
-//! nodes). The layout is part of a node's *view*, its copy of the cluster's configuration.
+//! owners. A failed owner is retried only if there is no quorum without it.
+//!
+//! A node's *view* is its copy of the cluster's configuration, including the *layout* (the
+//! assignment of partitions to nodes). If an owner has a newer layout, the walk waits for this
+//! node's view to catch up, and resumes in the same way.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -45,9 +47,8 @@ use ringfort_runtime::worker;
 /// How many times one fetch may restart because an owner has a newer layout. Before each restart,
 /// this node waits for its view to catch up with that owner's.
 const STALE_RESTARTS_MAX: usize = 8;
-/// The maximum number of concurrent rereads in a strong (linearizable) bucket. A row is reread if
-/// its listed value may differ from the value that Paxos chose. The limit exists because each read
-/// may return a large value.
+/// The maximum number of rows of a strong (linearizable) bucket that are reread through Paxos at
+/// once. There is a limit because each read may return a large value.
 const CONCURRENT_REREADS_MAX: usize = 64;
 
 /// Walks a bucket in key order over a read quorum, including deleted and expired keys.
@@ -248,10 +249,10 @@ impl Walk {
             }
 
             if can_continue {
-                // Confirm the rows of a strong bucket through Paxos. Rows from a snapshot need no
-                // confirmation: merging them picks the value with the highest accepted ballot.
-                // Paxos would recover that same value if all nodes had crashed at the time of the
-                // snapshot.
+                // Confirm the rows of a strong bucket through Paxos, unless they come from a
+                // snapshot. Merging a snapshot's rows picks the value with the highest accepted
+                // ballot, which is what Paxos would recover had all nodes crashed at the time of
+                // the snapshot.
                 if attempt.kind.is_strong() && self.snapshot.is_none() {
                     self.confirmed_rows = Box::pin(self.take_confirmed_rows(&mut attempt))
                         .await?

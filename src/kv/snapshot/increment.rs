@@ -1,9 +1,14 @@
-//! Reads an increment: the keys that changed between a cursor and a snapshot, each merged over its
-//! replicas. The rules are in `proto::kv::increment`.
+//! Reads an *increment*: the keys that changed between the previous increment and a snapshot, with
+//! their objects. A *cursor* records where the previous increment ended on each node. The rules are
+//! in `proto::kv::increment`.
 //!
-//! All nodes of the snapshot list their changed keys with fingerprints. An object is then fetched
-//! from one node, preferably this one, unless the copies differ. A node that fails is left out from
-//! then on, and its part of the cursor does not advance.
+//! Each node of the snapshot lists its changed keys, each with a fingerprint (content hash) of its
+//! copy. A key's *readers* are the nodes that count towards its read quorum. If their copies are
+//! equal, the object is fetched from one reader, preferably this node. Otherwise the copies are
+//! fetched and merged.
+//!
+//! A node that fails is left out of the rest of the increment, and its position in the cursor does
+//! not advance.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +33,7 @@ use ringfort_runtime::error::NodeError;
 /// A batch ends at this number of keys, or once its objects have this size.
 const BATCH_KEYS_MAX: usize = 2048;
 const BATCH_BYTES_MAX: u64 = 4 << 20;
-/// The most keys in one request for copies. With the longest keys they take 512 KiB.
+/// The maximum number of keys in one request for copies. This many keys take at most 512 KiB.
 const REQUEST_KEYS_MAX: usize = 512;
 
 /// How far a node has listed its changes. The variants are in the order of progress.
@@ -59,9 +64,9 @@ pub struct Increment {
     kv: Keys,
     snapshot: Arc<Snapshot>,
     since: Cursor,
-    /// The cursor after this increment, for the nodes that have sent a page.
+    /// The cursor for the next increment. It has a position for each node that has sent a page.
     next: Cursor,
-    /// The nodes that still take part.
+    /// The nodes that have not failed, and how far each has listed its changes.
     nodes: BTreeMap<NodeId, Listed>,
     pending: BTreeMap<IndexKey, PendingKey>,
 }
@@ -139,7 +144,8 @@ impl Increment {
         super::check_read_quorums(&self.snapshot.view, &remaining_nodes)
     }
 
-    /// After an error, the call can be repeated without the failed node.
+    /// Makes one attempt at `next_batch`. After an error, the caller can leave out the failed nodes
+    /// and call this again.
     async fn try_next_batch(
         &mut self,
         is_wanted: &impl Fn(BucketId) -> bool,
@@ -163,7 +169,7 @@ impl Increment {
         }
     }
 
-    /// Fetches the next page from each node that has listed the least.
+    /// Fetches the next page of changes from the nodes that are furthest behind, at `frontier`.
     async fn fetch_pages(&mut self, frontier: &Listed) -> Result<(), FailedNodes> {
         let this = &*self;
         let fetch = |node: NodeId| async move {
@@ -220,8 +226,8 @@ impl Increment {
         Some(())
     }
 
-    /// Asks each reader that did not list a key for the fingerprint of its copy, for the first
-    /// `key_count` pending keys.
+    /// For each of the first `key_count` pending keys, fetches the fingerprints from the readers
+    /// that did not list the key as changed.
     async fn probe_unlisted_copies(&mut self, key_count: usize) -> Result<(), FailedNodes> {
         let mut requests = Vec::new();
         for (key, pending_key) in self.pending.iter().take(key_count) {
@@ -254,7 +260,9 @@ impl Increment {
         Ok(())
     }
 
-    /// Merges and removes up to `keys_max` of the first pending keys, which must be probed.
+    /// Removes up to `keys_max` keys from the front of `pending`, and returns those that belong in
+    /// the increment, with their merged objects. `probe_unlisted_copies` must have run for these
+    /// keys.
     async fn take_batch(
         &mut self,
         is_wanted: &impl Fn(BucketId) -> bool,
@@ -325,7 +333,7 @@ impl Increment {
         Ok(batch)
     }
 
-    /// The nodes that take part and count towards a key's read quorum.
+    /// The nodes that count towards a key's read quorum, without those that have failed.
     fn readers(&self, key: &IndexKey) -> impl Iterator<Item = NodeId> {
         let view = &self.snapshot.view;
         let quorum = view.bucket_info(key.bucket()).map(|bucket| {
@@ -340,7 +348,8 @@ impl Increment {
         })
     }
 
-    /// See [`ChangedKey::hold_back`]. `None` if the key's bucket is unknown.
+    /// How many readers must hold a version of the key before the cursor may advance past it (see
+    /// [`ChangedKey::hold_back`]). `None` if the key's bucket is unknown.
     fn stable_count(&self, key: &IndexKey) -> Option<usize> {
         let view = &self.snapshot.view;
         let replication = view.bucket_info(key.bucket())?.replication;

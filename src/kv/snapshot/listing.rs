@@ -1,5 +1,5 @@
-//! Serves the requests with which another node, or this one, reads an increment from this node's
-//! part of a snapshot. All functions block.
+//! Serves the requests for an *increment* (the keys that changed since a given position) from this
+//! node's part of a snapshot. The requests come from this node or from a peer. All functions block.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,15 +28,15 @@ const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
 /// The most bytes that a listed change or a copy takes, apart from its key and object.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
-/// A listing of changed keys that has begun.
+/// A listing of changed keys that is in progress.
 pub(super) struct OpenListing {
     position: Position,
     entries: ChangeListing,
     buckets: BTreeSet<BucketId>,
 }
 
-/// The buckets whose changes are listed: all except those with the chunks of files. A file's row
-/// changes whenever its content does.
+/// The buckets whose changes are listed. Buckets of file chunks are left out, because a file's
+/// metadata row changes whenever its content does.
 fn listed_buckets(view: &View) -> BTreeSet<BucketId> {
     let state = &view.state;
     let mut buckets: BTreeSet<_> = state.buckets.values().map(|bucket| bucket.id).collect();
@@ -117,7 +117,8 @@ impl LocalSnapshot {
                 continue;
             };
 
-            // An object may have the size of a whole message, so a large one is sent alone.
+            // Stop before the object that would exceed the limit, because one object can fill a
+            // whole message. The first entry is always sent.
             response_bytes += ENTRY_OVERHEAD_BYTES + if with_objects { object.len() } else { 0 };
             let is_full =
                 response_bytes > RESPONSE_BYTES_MAX || started_at.elapsed() >= RESPONSE_TIME_MAX;

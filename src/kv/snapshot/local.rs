@@ -33,7 +33,7 @@ pub(crate) struct LocalSnapshots {
 pub(crate) struct LocalSnapshot {
     pub(crate) data: StoreSnapshot,
     pub(crate) view: Arc<View>,
-    /// The listing of changed keys, between two of its pages.
+    /// The unfinished listing of changed keys, kept here until its next page is requested.
     pub(super) listing: Mutex<Option<OpenListing>>,
 }
 
@@ -100,9 +100,8 @@ impl LocalSnapshots {
             .get(&id)
             .is_some_and(|(_, last_used_at)| last_used_at.elapsed() < IDLE_TIMEOUT)
         {
-            // The snapshot prevents obsolete index tables from being deleted, which may fill the
-            // disk. Snapshots serve backups, which matter less than client writes. So release the
-            // snapshot when the disk fills up, unless the disk was already full at the start.
+            // A snapshot keeps obsolete index tables on disk. If the disk has filled up since the
+            // snapshot was taken, release it, because client writes matter more than a backup.
             let had_space_at_start = !initial_health.is_full
                 && initial_health
                     .space

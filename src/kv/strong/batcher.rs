@@ -117,9 +117,9 @@ impl VoteBatcher {
 
 /// Sends a batch, and passes each vote to its requester.
 ///
-/// Also updates `promises`, the cache that lets a proposal skip the prepare round. This function
-/// records failing owners in the cache, and revokes a key's promise if an owner rejects an accept
-/// request. The proposer can do neither, because it often ends before the last vote arrives.
+/// Also updates `promises`, the cache that lets a proposal skip the prepare round: records failing
+/// owners, and revokes a key's promise if an owner rejects an accept request. That is done here
+/// because the proposer often ends before the last vote arrives.
 async fn send_batch(
     acceptor: &Arc<Acceptor>,
     requests: &[VoteRequest],

@@ -15,8 +15,8 @@ use ringfort_runtime::worker;
 /// its lease expires.
 const RETRY_BUDGET: Duration = Duration::from_secs(600);
 
-/// Proposes the release in the background. If the worker's timed-out request has not been applied
-/// yet, there is no lease to release. `release_step` then cancels the worker's request instead.
+/// Proposes `release_step` in the background. The step releases the lease, or cancels the worker's
+/// timed-out request if that has not been applied yet.
 pub(super) fn release_in_background(strong: &Arc<Strong>, key: &IndexKey, release_step: QueueStep) {
     let strong = Arc::clone(strong);
     let key = key.clone();

@@ -21,9 +21,9 @@ const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// An encoded copy of the key's Paxos state, and the copy's expiry time. `None` if this node is
-    /// an owner (replica) of the key. An owner reads the state from its own store instead. The
-    /// store is fresher than a cached copy, because it usually receives other nodes' proposals too.
+    /// An encoded copy of the key's Paxos state, and the copy's expiry time. `None` on an owner
+    /// (replica) of the key, whose own store is fresher because it also receives other nodes'
+    /// proposals.
     pub(super) cell: Option<(Vec<u8>, MonotonicTime)>,
 }
 
@@ -82,9 +82,9 @@ impl PromiseCache {
         }
     }
 
-    /// Forces a prepare round for the key's next proposal, which raises this node's ballot. Call
-    /// this when an owner has promised a higher ballot than the cached one. That owner would
-    /// otherwise keep rejecting this node's writes, while they still succeed on the other owners.
+    /// Forces a prepare round, and so a higher ballot, for the key's next proposal. Call this when
+    /// an owner has promised a higher ballot than the cached one. Otherwise this node's writes
+    /// would keep succeeding on the other owners, and that owner would reject them all.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, PromiseEntry::Revoked);
     }

@@ -122,9 +122,9 @@ struct KeyQueue {
     proposal: ProposalState,
     /// Whether the state machine is waiting for the next proposal to start.
     should_start_proposal: bool,
-    /// No read-only proposal starts before this time. A proposal makes concurrent single-round
-    /// reads inconclusive. Those reads then fall back to proposals, which disturb further reads.
-    /// The pause breaks this cycle on a busy key.
+    /// No read-only proposal starts before this time. Without the pause, reads of a busy key would
+    /// cause a cycle: a proposal makes concurrent single-round reads inconclusive, and those reads
+    /// fall back to more proposals.
     reads_paused_until: MonotonicTime,
     /// How many of the waiting requests are writes.
     waiting_write_count: usize,
@@ -132,9 +132,9 @@ struct KeyQueue {
     was_contended: bool,
     /// The owners whose last vote was a failure.
     failing_owners: Owners,
-    /// The Raft log index of the newest cluster configuration among the owners that refused a
-    /// proposal as outdated. Before the next proposal, this node waits up to `CHECK_INTERVAL` for
-    /// its own configuration to reach this index.
+    /// The Raft log index that this node's cluster configuration should reach before the next
+    /// proposal, which waits up to `CHECK_INTERVAL` for that. It is the highest index reported by
+    /// an owner that refused a proposal as outdated, or 0.
     required_view_index: u64,
 }
 
@@ -487,9 +487,8 @@ impl KeyQueue {
 
         let is_owner = owners.contains(&self.strong.cluster.identity.node);
         // A non-owner has no replica, so it caches a copy of the key's Paxos state (cell). The copy
-        // must expire before the owners' deduplication records do. A proposal built on a stale copy
-        // is rejected, and its retry needs those records to prove that the rejected proposal had no
-        // effect.
+        // must expire before the owners' deduplication records do. If a proposal built on a stale
+        // copy is rejected, only those records can prove to its retry that it had no effect.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),

@@ -51,8 +51,8 @@ impl Session {
     }
 
     /// Sends a POST and reads the whole response. Fails if the server sends nothing for
-    /// `idle_timeout`. After an error the session is unusable, and the server may have received the
-    /// request.
+    /// `idle_timeout`, not counting the time allowed for the upload. After an error the session is
+    /// unusable, and the server may have received the request.
     pub async fn post(
         &mut self,
         bearer_token: &str,

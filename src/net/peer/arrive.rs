@@ -1,9 +1,12 @@
-//! Accepts incoming connections on the peer port, and classifies them. A connection is a *lane* (a
-//! peer's channel for one class of traffic), a join request or a crash report. A join request comes
-//! from a *guest*, a machine without a certificate. After the TLS handshake, both sides send a
-//! *Hello* message with their protocol versions and the connection's purpose. Until then, the
-//! connection is *unidentified*. Unidentified connections are limited in number, duration and frame
-//! size.
+//! Accepts incoming connections on the peer port. A connection has one of three purposes:
+//!
+//! - a *lane*, which carries one class of a peer's traffic;
+//! - a join request from a *guest*, a machine without a certificate;
+//! - a crash report.
+//!
+//! After the TLS handshake, each side sends a *Hello* message with its protocol versions and the
+//! purpose. Until then, the connection is *unidentified*. Unidentified connections are limited in
+//! number, duration and frame size.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -35,8 +38,8 @@ use ringfort_base::open_files;
 /// in which each peer opens four connections, one per lane. A guest's connection counts toward the
 /// limit until its join request arrives.
 ///
-/// At the limit, an old connection is evicted. An old connection is unlikely to be legitimate,
-/// because a legitimate handshake takes only milliseconds.
+/// At the limit, a new connection evicts an old one. A legitimate handshake takes only
+/// milliseconds, so the old one is unlikely to be legitimate.
 pub(crate) const UNIDENTIFIED_CONNECTIONS_MAX: usize = 64;
 
 /// The pause after `accept` fails, for example for lack of file descriptors.
@@ -341,9 +344,8 @@ impl UnidentifiedCaller {
         if let Some(node) = self.certified_node
             && !shared.inbox.is_key_trusted(&self.presented_certificates)
         {
-            // Check for a removal even though the key is untrusted. The caller may have been
-            // removed before this node pinned (recorded) the caller's key. It must still be told
-            // that it was removed.
+            // Tell a removed node of its removal even though its key is untrusted. It may have been
+            // removed before this node recorded its key.
             return Err(match shared.inbox.removal_reason(node) {
                 Some(removal_reason) => (
                     TransportEvent::NotAdmitted,
@@ -438,9 +440,8 @@ impl UnidentifiedCaller {
                 RefusalReason::Removed,
                 removal_reason,
             )),
-            // The local member list may be stale, so the caller may be a member after all. Admit
-            // the caller on the control (Raft) lane only, because this node needs that lane to
-            // update its list.
+            // The caller may be a member that the local member list does not show yet. Admit it on
+            // the control lane, because updates to that list arrive on this lane.
             None if lane == Lane::Control && shared.inbox.may_use_control_lane(node) => {
                 match shared.add_non_member(node) {
                     Some(peer) => admit(peer),
@@ -477,9 +478,9 @@ impl UnidentifiedCaller {
     }
 }
 
-/// Decides whether the authenticated `node` may deliver a crash report. The report comes from a
-/// separate process on that node. Unlike `check_lane`, this function does not admit the caller as a
-/// new incarnation (process run), because that would disconnect the node's running process.
+/// Decides whether the authenticated `node` may deliver a crash report. The caller is a separate
+/// process on that node, so `admit_incarnation` is not called. Admitting the caller as the node's
+/// current process would disconnect the running one.
 fn check_crash_sender(shared: &Shared, node: NodeId) -> Result<Admission, Rejection> {
     match shared.peer(node) {
         Some(peer) if peer.outbound.for_lane(Lane::Bulk).is_cut() => Err((

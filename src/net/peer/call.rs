@@ -11,12 +11,11 @@ use crate::peer::{CallError, Peer};
 use crate::wire::Lane;
 use ringfort_base::time;
 
-/// The step by which a call's timeout is extended on the bulk lane (the connection for large
-/// transfers). A step is granted only if a long frame has made progress within the last
-/// `TIMEOUT_EXTENSION`. A frame is long if it takes several socket reads.
+/// The step by which a call's timeout is extended on the bulk lane, provided that a long frame made
+/// progress during the last `TIMEOUT_EXTENSION`. A frame is long if it takes several socket reads.
 const TIMEOUT_EXTENSION: Duration = Duration::from_millis(1500);
-/// The limit on the sum of a call's extensions. It is generous: if four partitions are transferred
-/// at once over a 1 Mbit/s link, one batch of each takes only a seventh of this time in total.
+/// The limit on the sum of a call's extensions. This is ample: four concurrent partition transfers
+/// on a 1 Mbit/s link need about a seventh of this time to send one batch each.
 const TOTAL_EXTENSION_MAX: Duration = Duration::from_secs(120);
 
 pub(super) struct PendingCall {

@@ -101,8 +101,8 @@ impl CrashReportReceiver {
     }
 }
 
-/// Sends one crash report to the node `peer` at `address` (`host:port`), authenticated with
-/// `identity`. After an error, the peer may or may not have received the report.
+/// Sends one crash report to the node `peer` at `address` (`host:port`), and returns the body of
+/// the response. After an error, the peer may or may not have received the report.
 pub async fn send_report(
     identity: &PeerIdentity,
     peer: NodeId,

@@ -21,7 +21,8 @@ use crate::{resolve, tls};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, UNAUTHENTICATED_FRAME_BYTES_MAX};
 
-/// The maximum size of a guest's request and of the response: one frame, minus its header.
+/// The maximum size of a guest's request and of the response. It leaves room for the header within
+/// one frame.
 pub const GUEST_BODY_BYTES_MAX: usize = UNAUTHENTICATED_FRAME_BYTES_MAX - 32;
 
 pub(super) struct GuestConnection {
@@ -96,9 +97,8 @@ pub enum GuestError {
     HandlerFailed { address: String },
 }
 
-/// Sends one request to `address` (`host:port`) without a client certificate. The server is
-/// verified against the cluster's certificate authority. `authority_sha256` is the fingerprint of
-/// that authority's certificate.
+/// Sends a join request to `address` (`host:port`) without a client certificate. The server's
+/// certificate must be issued by the authority with the fingerprint `authority_sha256`.
 pub async fn send_join_request(
     address: &str,
     authority_sha256: [u8; 32],
@@ -115,9 +115,8 @@ pub async fn send_join_request(
         .map_err(timeout_error)?
 }
 
-/// Returns the id of the node at `address` (`host:port`). The node is verified against the
-/// cluster's certificate authority. `authority_sha256` is the fingerprint of that authority's
-/// certificate.
+/// Returns the id of the node at `address` (`host:port`). The node's certificate must be issued by
+/// the authority with the fingerprint `authority_sha256`.
 pub async fn identify_node(
     address: &str,
     authority_sha256: [u8; 32],

@@ -1,8 +1,10 @@
 //! Chooses between two machines that claim the same node id, as happens after a data directory was
-//! copied or restored. The two must never both act as that node, whether as a partition owner or as
-//! a Raft voter. An incarnation is one run of a node's process, and its number rises with every
-//! start. Every node admits the incarnation with the higher number. It refuses the other
-//! incarnation until the admitted one has been silent for some time.
+//! copied or restored. They must never both act as that node, whether as a replica or as a Raft
+//! voter.
+//!
+//! An *incarnation* is one run of a node's process, and its number rises with every start. Every
+//! node admits the incarnation with the higher number, and refuses the other until the admitted one
+//! has been silent for some time.
 
 use tokio::sync::watch;
 

@@ -301,9 +301,9 @@ impl OutgoingLaneState {
         self.last_failure = last_failure;
     }
 
-    /// Drops the queued frames and fails all pending calls. A request that the writer never took
-    /// from the queue fails with `unsent_reason`. Any other request may have reached the peer, so
-    /// it fails with `ConnectionLost`.
+    /// Drops the queued frames and fails all pending calls. A request that is still queued fails
+    /// with `unsent_reason`. Any other request may have reached the peer, so it fails with
+    /// `ConnectionLost`.
     fn fail_all(&mut self, unsent_reason: NotSent) {
         let first_unsent_offset = self.send_buffer.clear();
         for (_, call) in self.pending_calls.drain() {

@@ -280,18 +280,16 @@ async fn run_connection(
     disconnect
 }
 
-/// Waits until the peer has been silent for twice `PEER_SILENCE_MAX`. The peer, which dialled the
-/// connection, detects silence first, after only `PEER_SILENCE_MAX`.
-///
-/// On a slow link, the peer's pings wait behind a long frame (one that takes several socket reads).
-/// The peer would then receive no pongs, and consider this node dead. So while a long frame is
-/// arriving, this function sends an unsolicited pong once per ping interval, unless another frame
-/// was queued in that interval. It sends none on `ROUND_TRIP_LANE`, where extra pongs would distort
-/// the measured round-trip times.
+/// Waits until the peer has been silent for twice `PEER_SILENCE_MAX`, so that the dialling peer
+/// times out first. Meanwhile, sends keep-alive pongs while a long frame (one that takes several
+/// socket reads) is arriving.
 async fn wait_for_silence(receive_activity: &ReceiveActivity, connection: &Connection, lane: Lane) {
     while receive_activity.idle_time() < 2 * PEER_SILENCE_MAX {
         tick::next(PEER_PING_INTERVAL).await;
 
+        // On a slow link, the peer's pings are stuck behind its long frame. Without an unsolicited
+        // pong or another frame, the peer would consider this node dead. `ROUND_TRIP_LANE` is
+        // exempt, because extra pongs would distort its round-trip times.
         let has_queued_frame = connection.has_queued_frame.swap(false, Ordering::Relaxed);
         if lane != dial::ROUND_TRIP_LANE
             && !has_queued_frame

@@ -143,9 +143,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         }
     }
 
-    /// Closes gracefully, so that the other side can read all that was sent. Closing a socket with
-    /// unread bytes would reset the connection and discard data in transit. So up to four reads
-    /// first drain the incoming bytes.
+    /// Shuts down the write side, and then discards incoming bytes until the other side closes, for
+    /// at most four reads. Closing a socket with unread bytes would reset the connection, and the
+    /// other side could lose data that was sent to it.
     pub(super) async fn close(mut self) {
         let _shutdown_result = self.writer.shutdown().await;
         for _ in 0..4 {
@@ -219,9 +219,9 @@ pub(super) struct ReceiveActivity {
     created_at: Instant,
     /// The time of the last arrival, in microseconds since `created_at`. 0 means never.
     last_arrival_us: AtomicU64,
-    /// When a long frame was last in transit, in microseconds since `created_at`. A frame is long
-    /// if receiving it takes several reads. The time is also updated when the peer reports that it
-    /// is still receiving a long frame from this node.
+    /// When a long frame was last in transit in either direction, in microseconds since
+    /// `created_at`. A frame is long if receiving it takes several reads. For an outgoing frame,
+    /// the peer reports the progress.
     last_long_frame_us: AtomicU64,
 }
 

@@ -94,9 +94,12 @@ impl Authority {
     }
 }
 
-/// Records what a node receives. The response to a request is its reversed body. If the body is
-/// `panic`, the handler panics. If it begins with `wait`, the handler blocks on `release_gate`. If
-/// it begins with `late`, the handler yields to other tasks once.
+/// Records what a node receives, and responds to a request with its reversed body. Some request
+/// bodies are special:
+///
+/// - `panic` makes the handler panic.
+/// - The prefix `wait` makes it block on `release_gate`.
+/// - The prefix `late` makes it yield to other tasks once.
 struct RecordingInbox {
     messages: Mutex<Vec<(NodeId, Lane, Vec<u8>)>>,
     duplicate_nodes: Mutex<Vec<DuplicateNode>>,

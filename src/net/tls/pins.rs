@@ -1,7 +1,6 @@
-//! Checks a peer's public key against the pinned keys. The control state, which Raft replicates,
-//! pins (records) each node's key. A valid certificate alone is not enough, because every member
-//! has the private key of the certificate authority. Anyone who once had access to a member's disk
-//! can therefore issue certificates.
+//! Checks a peer's public key against the key that is pinned for it in the cluster's metadata. A
+//! valid certificate is not enough: every member stores the certificate authority's private key, so
+//! anyone who once had access to a member's disk can issue certificates.
 
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::CommonState;

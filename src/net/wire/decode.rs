@@ -1,7 +1,6 @@
-//! Decodes bytes into frames and frames into messages, without I/O. The decoder checks the length
-//! of each frame and of each message as soon as it is known. The decoder allocates only as the body
-//! arrives, so a header that claims a huge length costs almost no memory. An unauthenticated caller
-//! may not send messages that span several frames.
+//! Decodes bytes into frames and frames into messages, without I/O. Each length is checked as soon
+//! as it is known. Memory is allocated as the body arrives, so a header that claims a huge length
+//! costs almost none. An unauthenticated sender may not send a message that spans several frames.
 
 use crate::wire::{
     Frame, FrameError, FrameKind, LAYOUT_VERSION, LENGTH_FIELD_BYTES, LONG_HEADER_BYTES,

@@ -25,9 +25,9 @@ use ringfort_proto::message::RaftResponseFrame;
 /// The capacity of the gossip queue. It holds a few messages per node, even in a large cluster.
 const GOSSIP_QUEUE_CAPACITY: usize = 256;
 
-/// Receives the messages from peers on all lanes. A lane is a separate channel for one kind of
-/// traffic, such as gossip. The inbox is created before the Raft group and the node. It refuses
-/// Raft requests until `set_raft_group` is called, and node requests until `set_node` is called.
+/// Receives all messages from peers. The inbox is created before the Raft group and the node, so it
+/// refuses Raft requests until `set_raft_group` is called, and other requests until `set_node` is
+/// called.
 pub struct NodeInbox {
     raft_group: OnceLock<Group>,
     node: OnceLock<Node>,
@@ -153,6 +153,7 @@ impl Inbox for NodeInbox {
     fn on_duplicate_node(&self, duplicate: DuplicateNode) {
         let description = format!("{duplicate:?}");
         // The machine with the duplicate id keeps reconnecting, so log the conflict only once.
+        // Before `set_node`, repeats cannot be detected and are logged too.
         if self
             .node
             .get()

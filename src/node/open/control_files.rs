@@ -25,11 +25,11 @@ use ringfort_store::repair::journal::JournalRepair;
 /// How long the storage index may take to catch up with the replayed journal.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Replaces a cluster member's control directory if it is damaged. At a first start, only removes
-/// any leftover backup copy of the control state.
+/// Replaces a cluster member's control directory if it is damaged. At a first start, instead
+/// removes any leftover backup copy of the control state.
 ///
-/// Call this before opening the file `journal/memory`, which tracks whether this node has lost
-/// data. If this function replaces the directory, it records the loss in that file.
+/// Call this before opening the durability file (`journal/memory`), because a replacement is
+/// recorded there as a data loss.
 pub(super) fn prepare(
     data_dir: &DataDir,
     identity: &Identity,
@@ -119,13 +119,12 @@ pub(super) fn drop_disputed_buckets(
         return Ok(());
     };
 
-    // `generation` is the generation of the new history; each disaster recovery increments it. If
-    // `state` still has a lower generation, the new history was never stored. Then no bucket id has
-    // changed, and nothing needs to be dropped.
+    // Each disaster recovery increments the generation. If `state` has not reached the new
+    // history's `generation`, that history was never stored, and no bucket is disputed.
     if state.generation >= generation {
         let store = open_store()?;
-        // Use a separate thread, because closing the store waits for the journal and must not block
-        // the async runtime.
+        // Closing the store calls `blocking_recv`, which panics on a thread of the async runtime.
+        // So use a separate thread.
         let drop_result = thread::scope(|scope| {
             scope
                 .spawn(|| drop_and_close(&store, first_bucket_number))
@@ -158,9 +157,8 @@ pub(super) fn drop_disputed_buckets(
     Fork::remove(&control_dir).map_err(io_error)
 }
 
-/// Drops the disputed buckets and closes the store. The removals are not journaled, so a journal
-/// replay would restore the data. Closing the store writes a checkpoint, which prevents that
-/// replay. A failure to close is therefore an error.
+/// Drops the disputed buckets and closes the store. Fails if the closing checkpoint fails: the
+/// removals are not journaled, so without the checkpoint a journal replay would restore the data.
 fn drop_and_close(store: &DiskStore, first_bucket_number: u32) -> io::Result<()> {
     let drop_result = drop_buckets(store, first_bucket_number);
     store.close();

@@ -13,9 +13,9 @@ use ringfort_runtime::certificate::Authority;
 use ringfort_store::identity::Identity;
 use ringfort_store::identity::replacement;
 
-/// Returns the nodes that respond at the join token's addresses. Probes only if the token is for
-/// this node's cluster. A member often has such a token, because its original join token may still
-/// be on its command line.
+/// Returns the nodes that respond at the join token's addresses, or none if there is no token for
+/// this node's cluster. A member often has such a token, because the one with which it joined stays
+/// on its command line.
 ///
 /// Fails if a responding node has this node's id: this machine is then a clone of that node.
 pub(super) async fn probe_other_nodes(
@@ -47,9 +47,9 @@ pub(super) async fn probe_other_nodes(
     }
 }
 
-/// Refuses a data directory that was copied before the other nodes joined. The cluster metadata
-/// (`state`) of such a copy lists no other node, although `other_nodes` have responded. If this
-/// node started, it would form a second cluster with the same name.
+/// Refuses a data directory that was copied before the other nodes joined: its cluster metadata
+/// (`state`) lists no other node, although `other_nodes` have responded. A node started from it
+/// would form a second cluster with the same id.
 pub(super) fn refuse_outdated_copy(
     local_id: NodeId,
     other_nodes: &BTreeSet<NodeId>,

@@ -2,10 +2,10 @@
 //! marks file (which stores this node's replication progress), or a lost storage index. Damage to a
 //! single table of the index is handled by the store, not here.
 //!
-//! A single-node cluster refuses to start, because no peer has the lost data (ADR 8). A member of a
-//! larger cluster continues if each of its partitions also has a replica on another node. The
-//! member records the loss, renames the damaged files and salvages their intact parts. The module
-//! `cluster::durability` then resyncs ("refills") the lost data from the peers.
+//! A node refuses to start if one of its partitions has no other replica, as in a single-node
+//! cluster (ADR 8). Otherwise it records the loss, renames the damaged files and salvages their
+//! intact parts. The module `cluster::durability` then *refills* the node: it copies the lost data
+//! from the peers.
 //!
 //! If the node is killed midway, the next start finds the recorded loss and finishes the work.
 
@@ -162,9 +162,8 @@ pub(crate) fn open_store(
     Ok((store, recovery_report))
 }
 
-/// A gap is a key range that the index may have lost. Clears the gaps of the buckets that have a
-/// replica on another node, because the resync from peers restores that data. Buckets without
-/// another replica keep their gaps.
+/// Closes the store's gaps (key ranges that the index may have lost), because the refill from peers
+/// restores that data. A gap stays open for buckets that have no replica on another node.
 fn close_refillable_gaps(
     store: &DiskStore,
     state: &State,

@@ -16,9 +16,9 @@ use ringfort_store::identity::Identity;
 /// How often a joining node warns that it is still waiting for the control state.
 const JOIN_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Proposes the Raft commands that initialize a new cluster, unless they have already been applied.
-/// They set the cluster's identity and its format level (the version of its storage and wire
-/// formats). A new cluster gets the level of the running release.
+/// Returns the cluster's identity. A founding node first proposes that identity and the format
+/// level (the version of the storage and wire formats) of the running release. A joining node waits
+/// until it has received the identity.
 pub(super) async fn initialize_control_state(
     raft_group: &Group,
     node_identity: &Identity,
@@ -29,8 +29,8 @@ pub(super) async fn initialize_control_state(
     if let Some(format_level) = FormatLevel::of_release(release::own()).to_stored()
         && is_founding
     {
-        // Ignore a refusal. It occurs only if an older release began this node's first start and
-        // was interrupted. The module `migrate` then raises the level later.
+        // The command is refused only if this start resumes an interrupted first start of an older
+        // release. The module `migrate` then raises the level later.
         match raft_group
             .propose(Command::RaiseFormatLevel(format_level))
             .await

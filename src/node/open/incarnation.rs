@@ -7,13 +7,13 @@ use ringfort_store::marks::MarksFile;
 /// stores the previous number.
 ///
 /// The number is at least the wall time, so it rises even if the data directory was restored from
-/// an old copy. The unit is milliseconds, so that two nodes with the same id are ordered correctly
-/// even if one starts just after the other.
+/// an old copy. It counts milliseconds, so that even two starts in quick succession are ordered
+/// correctly.
 ///
-/// If the directory was restored and the clock was also set back, the number may be lower than that
-/// of an earlier run. The peers then treat this node as a duplicate of that run, until that run has
-/// been silent for a minute. They also send this node the earlier number, so that it can restart
-/// with a higher one (see `Restarts::restart_above_incarnation`).
+/// If the directory was restored and the clock was also set back, the number may be too low. The
+/// peers then refuse this node as a duplicate until its earlier run has been silent for a minute.
+/// They also send it that run's number, so that it can restart with a higher one (see
+/// `Restarts::restart_above_incarnation`).
 pub(super) fn next_number(marks: &MarksFile) -> u64 {
     let previous_plus_one = marks.read(|marks| marks.last_incarnation).saturating_add(1);
     previous_plus_one.max(WallTime::now().as_millis())

@@ -98,10 +98,9 @@ pub(super) fn finish_cluster_change(dir: &DataDir) -> Result<(), NodeOpenError> 
         install_staged_identity(dir, &staging_dir).map_err(io_error)?;
     }
 
-    // Remove the staged files before the abandoned identity file. In the reverse order, a crash in
-    // between would make the change look uncommitted, and the next start would keep the nonce. With
-    // that nonce, a clone of this data directory could repeat the join request and be admitted as
-    // this node.
+    // Remove the staged files before the abandoned identity file. Otherwise a crash in between
+    // would make the change look uncommitted, and the nonce would be kept. A clone of this data
+    // directory could use that nonce to be admitted as this node.
     clear_dir(&staging_dir, |_| false).map_err(io_error)?;
     fs::remove_file(identity_dir.join(ABANDONED_IDENTITY_FILE))
         .and_then(|()| sync_dir(&identity_dir))

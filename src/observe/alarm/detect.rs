@@ -8,9 +8,8 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// How long the alarm lasts after the operating system has refused to start a thread. Even at the
-/// thread limit, refusals are rare, because new threads are seldom needed. The window must be long
-/// enough to keep the alarm raised between two refusals.
+/// How long the alarm lasts after the operating system has refused to start a thread. New threads
+/// are seldom needed, so a shorter window would clear the alarm between two refusals.
 const THREAD_REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 /// The window over which scheduling delay and CPU throttling are measured.
 const STARVATION_WINDOW: Duration = Duration::from_secs(10);
@@ -19,9 +18,9 @@ const THROTTLING_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The cap on a single scheduling delay, so that a suspended process does not count as starved of
 /// CPU. A suspended process has one long delay, whereas a starved process has many.
 const SINGLE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// A disk is slow if the 99th percentile of its sync (fsync) durations exceeds this threshold. On a
-/// worn disk in a small machine, that percentile is only half of this value. The threshold is a
-/// bucket boundary of the sync histogram.
+/// A disk is slow if the 99th percentile of its sync (fsync) durations exceeds this threshold. Even
+/// a worn disk in a small machine reaches only half of it. The value is a bucket boundary of the
+/// sync histogram.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(256);
 /// The minimum number of syncs in the last minute for a slow-disk alarm. With very few syncs, a
 /// single slow one would determine the percentile.

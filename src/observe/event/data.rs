@@ -1,6 +1,6 @@
-//! Derives events for the two kinds of scheduled data change. Either a staged (future-dated)
-//! version of a configuration document takes effect, or a source (a recurring import) runs. No user
-//! acts at that moment, so the audit log has no entry for these changes.
+//! Derives events for scheduled data changes, which the audit log omits because no user acts at
+//! that moment. There are two kinds: a staged (future-dated) version of a configuration document
+//! takes effect, or a source (a recurring import) runs.
 
 use super::{Event, Kind};
 use ringfort_base::{checksum, time};
@@ -110,10 +110,9 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
     }
 }
 
-/// Whether to create an event for a run. Compares each of its row counts (added, changed and
-/// removed) with that count's maximum among the earlier runs of the same hour. The run is reported
-/// if any count is more than three times its maximum. The maximum starts at 0, so the hour's first
-/// run that changes a row is always reported.
+/// Whether to create an event for `run`. True if its count of added, changed or removed rows is
+/// more than three times that count's maximum in the same hour's earlier runs. So the hour's first
+/// run that affects any row is always reported.
 fn should_report(run: &Run, earlier_runs: &[Run]) -> bool {
     let row_counters: [fn(&Run) -> u64; 3] = [
         |run| run.counts.added,

@@ -223,8 +223,8 @@ mod tests {
                 PresenceChange::Down("It failed.".to_owned())
             ]
         );
-        // The alarm is also raised for a machine that announced a stop and has stopped. That
-        // machine is not logged as down, because it was already logged as stopping.
+        // A machine that announced a stop and has stopped is logged only as stopping, although its
+        // alarm is raised.
         let stopping = (Status::Leaving, "announced a stop", false);
         let stopped = (Status::Gone, "announced a stop, and has stopped", true);
         assert_eq!(

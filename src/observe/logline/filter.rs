@@ -196,9 +196,9 @@ pub fn compile_regex(pattern: &str) -> Result<meta::Regex, SearchError> {
     })
 }
 
-/// Returns the text that is searched for the phrase. Its first line is the record as
-/// `ringfort logs` shows it, and its second line is the record as the web console shows it. A user
-/// can therefore search for text that was copied from either display.
+/// Returns the text in which to search for the phrase: one line as `ringfort logs` shows the
+/// record, and one as the web console shows it. A user can therefore search for text copied from
+/// either.
 fn display_text(record: &LogRecord) -> String {
     let format_field = |(name, value)| format!(" {name}={value}");
 
@@ -236,8 +236,8 @@ fn word_prefilter(text: &str) -> Result<Option<meta::Regex>, SearchError> {
 }
 
 /// Builds a prefilter that searches JSON-encoded lines for the literal prefix of `pattern`. Returns
-/// `None` if there is no such prefix. Also returns `None` if any part of `pattern` might stand for
-/// a character that JSON escapes, such as a quote.
+/// `None` if there is no such prefix. Also returns `None` if `pattern` contains a character that
+/// JSON escapes, such as a quote, or syntax that can spell one, such as `\x22` or `[!-#]`.
 fn regex_prefilter(pattern: &str) -> Option<Prefilter> {
     let mut is_after_backslash = false;
     for c in pattern.chars() {

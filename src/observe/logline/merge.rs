@@ -1,7 +1,6 @@
 //! Merges the log lines of several nodes into one page, in causal order. A node may stop its search
-//! early, and then reports the timestamp that it reached. The page covers only the time range that
-//! every node has searched. If it covered more, its cursor would skip the lines that such a node
-//! has not searched yet.
+//! early, so the page covers only the time range that every node has searched. Otherwise the cursor
+//! for the next page would skip the lines that were not searched.
 
 use crate::logline::LogRecord;
 use ringfort_base::sort;

@@ -1,7 +1,8 @@
-//! Groups symptoms by their cause. A symptom is either a fault (calls that fail or are slow) or a
-//! lasting change of a rate. The type [`Trend`] represents both. Symptom A explains symptom B if
-//! B's component depends on A's component, and their start times (onsets) fit that order. Each
-//! group has a primary symptom (`lead`), which is the one closest to the root cause.
+//! Groups symptoms by their cause. A symptom ([`Trend`]) is either a fault or a lasting change of a
+//! rate. A fault means that calls fail (`FAILS`) or are slow (`SLOWED`).
+//!
+//! Symptom A explains symptom B if B's component depends on A's, and A's onset (start time) is not
+//! clearly later than B's. A group's `lead` is the symptom closest to the root cause.
 //!
 //! A component is, for example, a bucket, an external server, or an export (a function of the
 //! deployed app). The handler is the export that serves the app's HTTP requests.
@@ -91,8 +92,8 @@ pub fn group_symptoms(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Sym
     groups
 }
 
-/// The index of the symptom that explains `effect` best. Prefers a fault. Ties go to the symptom
-/// that is closest to `effect`, first in onset and then in number of recent calls.
+/// The index of the symptom that explains `effect` best. Prefers a fault, then the onset nearest to
+/// that of `effect`, then the most similar number of recent calls.
 fn closest_cause(
     traffic: &Traffic,
     symptoms: &[Trend],
@@ -154,8 +155,8 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
         !(has_fault && (trend.series.is_failure() || trend.is_fall()) || has_ended(traffic, trend))
     });
 
-    // Within one result category, sort falls first. Then sort by processing stage, so that client
-    // requests come before the work that they trigger.
+    // Within one result category, put falling rates first. Then sort by processing stage, so that
+    // client requests come before the work that they trigger.
     sort::by_key(&mut trends, |symptom| {
         (
             symptom.series.result_category(),
@@ -215,9 +216,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // The next two checks concern an export that writes to a bucket but never reads it. A failure
-    // of that export explains missing keys in the bucket. The reverse is impossible: missing keys
-    // cannot make that export fail.
+    // If an export only writes to a bucket, its failure explains missing keys in that bucket.
     let is_miss = |trend: &Trend| trend.series.result_category() == ResultCategory::NotFound;
     if is_miss(effect)
         && dependencies
@@ -226,6 +225,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
     {
         return cause.change == ChangeKind::Fails;
     }
+    // Missing keys cannot affect an export that only writes to the bucket.
     if is_miss(cause)
         && dependencies
             .write_only_users_of(&cause_component)
@@ -275,10 +275,9 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // In the graph, the app depends on the handler, and the handler depends on other components. A
-    // 5xx response from the handler counts as a failure of the app, but not of the handler. The
-    // chain of symptoms from the failing component to the app would then have a gap. So treat the
-    // handler's dependencies as direct dependencies of the app.
+    // The graph is app -> handler -> dependencies. If the handler returns a 5xx status, only the
+    // app's series records a failure, so the handler has no symptom that links the app to a failing
+    // dependency. Therefore treat the handler's dependencies as the app's.
     let handler = ResourceKind::Export.named(HTTP_HANDLER_EXPORT);
     let is_dependency = dependencies
         .dependencies_of(&effect_component)
@@ -387,8 +386,8 @@ impl SymptomGroup {
         }
 
         // A status of 400 or 422 means that the server rejected a request's content. If a queue
-        // worker sent the request, the content may come from the job's producer (the export that
-        // enqueued the job). So suspect the configuration documents that the producer reads.
+        // worker sent the request, the content may come from the export that enqueued the job. So
+        // suspect the configuration documents that this producer reads.
         if let Some(server) = series.component()
             && series.kind == SeriesKind::Server
             && ["400", "422"].contains(&series.detail.as_str())
@@ -421,9 +420,8 @@ impl SymptomGroup {
             );
         }
 
-        // If only rates have changed, the cause may lie in a related trend rather than in `lead`.
-        // So suspect the resources of related trends too. Exclude a falling rate that is downstream
-        // of `lead` (at a later processing stage), because such a fall can only be an effect.
+        // If only rates have changed, a related trend may be the cause, so suspect its resources
+        // too. The exception is a falling rate downstream of `lead`, which can only be an effect.
         if !self.has_fault() {
             let possible_origins = self.related.iter().filter(|trend| {
                 !trend.is_fall() || trend.series.processing_stage() <= series.processing_stage()
@@ -438,9 +436,9 @@ impl SymptomGroup {
         if other.lead.change == ChangeKind::Fails
             || (other.has_fault() && other_series.kind == SeriesKind::Server)
         {
-            // `other` is a failure, or a fault of an external server. Merge it into this group in
-            // only two cases: both leads show the same error code for the same client, or both
-            // began together in the same component.
+            // `other` is about failing calls, or about a fault that involves an external server.
+            // Merge it only if the two leads have the same error code and client, or began together
+            // in the same component.
             let is_same_client_error = lead_series.is_error_code()
                 && lead_series.is_client_request()
                 && lead_series.result == other_series.result;

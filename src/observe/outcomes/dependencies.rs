@@ -117,9 +117,9 @@ impl Dependencies {
             .any(|(dependent, dependency)| dependent == component || dependency == component)
     }
 
-    /// Returns `component` and all its direct and indirect dependencies. The search stops at a
-    /// queue, which has the kind `Bucket` in this graph. A queue depends on its worker, but
-    /// enqueuing a job does not wait for that worker.
+    /// Returns `component` and all its direct and indirect dependencies. The search does not go
+    /// from a queue to its worker, because enqueuing a job does not wait for the worker. Queues
+    /// have the kind `Bucket` in this graph.
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
         let mut reachable = BTreeSet::new();
         let mut pending = vec![component];

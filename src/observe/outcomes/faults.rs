@@ -1,5 +1,6 @@
-//! Finds faults: calls that fail or have slowed down. A failure is detected within half a minute. A
-//! change of rate takes longer to detect, because it must be compared with a baseline.
+//! Finds faults: calls that fail or have slowed down. If calls are frequent, their failure is
+//! detected within half a minute. That is sooner than a change of rate, which must be compared with
+//! a baseline.
 //!
 //! A step is one sampling interval of ten seconds. A `Period` holds the call totals of one step, or
 //! of several steps for older data. A run (`FaultRun`) is a sequence of periods that show the same
@@ -19,14 +20,14 @@ const FAILED_SHARE_MIN: f64 = 0.05;
 /// Like [`FAILED_SHARE_MIN`], for attempts to process a job. It is higher because jobs are retried,
 /// so a constant share of failed attempts is normal.
 const FAILED_ATTEMPTS_SHARE_MIN: f64 = 0.25;
-/// The minimum number of failures for a fault. Background work, such as a task that seldom runs,
-/// needs fewer: it is enough that most calls fail and that at least three periods have failures.
+/// The minimum number of failures for a fault. Calls other than client requests, such as the runs
+/// of a rare task, need only three periods with failures if over 70 % of the calls fail.
 const FAILURES_MIN: f64 = 5.0;
 /// A fault has ended once this many failures were expected, but none occurred. For example, if 10 %
 /// of the calls were failing, the fault ends after 40 consecutive successes.
 const EXPECTED_FAILURES_TO_END: f64 = 4.0;
-/// A fault has ended if no calls were made for this long. For rare calls the limit is higher: it is
-/// at least three times the usual interval between failures.
+/// A fault has ended if no calls were made for this long, or for three times the usual interval
+/// between failures, whichever is longer.
 const PAUSE_S_MAX: u64 = 60;
 /// For client requests, a pause of this length always ends a fault, even if the requests are rare.
 const REQUEST_PAUSE_S_MAX: u64 = 300;
@@ -44,8 +45,8 @@ const SLOWDOWN_S_MIN: u64 = 50;
 /// The minimum number of slow steps for a slowdown to be certain (see [`Faults::certain`]). The
 /// baseline duration is averaged over up to ten times this number of periods.
 const SLOW_STEPS_MIN: usize = 3;
-/// If there is no baseline to compare with, calls count as slow from this mean duration. Such calls
-/// are only a possible fault (`Faults::possible`), which may explain why their callers time out.
+/// If there is no baseline, calls count as slow if their mean duration is at least this long. They
+/// go into `Faults::possible`, because they may explain why their callers time out.
 const ALWAYS_SLOW_MS: f64 = 1000.0;
 
 #[derive(Debug, Default)]
@@ -239,9 +240,8 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
     let (last_failure_index, _) = failing_periods().next()?;
     let (third_last_failure_index, _) = failing_periods().take(3).last()?;
 
-    // Estimate the failure share from the latest failing periods only. The successes before or
-    // after them would lower the estimate. With too low a share, later successes would look normal,
-    // and a fault that has ended would seem to be ongoing.
+    // Estimate the failure share only around the latest failures. Including the successes before or
+    // after them would lower the estimate, and a fault that has ended would then seem ongoing.
     let last_failing_periods: Period = periods
         .get(last_failure_index..=third_last_failure_index.min(last_failure_index + 30))?
         .iter()
@@ -253,10 +253,9 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
         last_failing_periods.failed_share()
     };
 
-    // Find the start of the run with a cumulative sum. A period's surplus is its failures minus the
-    // failures expected at a quarter of the estimated share. Walk back in time and add up the
-    // surpluses. Faulty periods raise the sum, and the healthy periods before the fault lower it.
-    // So the run starts where the sum peaks.
+    // Find the start of the run with a cumulative sum (CUSUM), going back in time. Each period adds
+    // its failures and subtracts a quarter of the failures expected at `failed_share`. Faulty
+    // periods raise the sum and healthy ones lower it, so the run starts where the sum peaks.
     let mut surplus_sum = 0.0;
     let mut peak = (0.0, None);
     let mut last_good_age_s = periods.last()?.start_age_s() + DEFAULT_ONSET_UNCERTAINTY_S;
@@ -279,8 +278,8 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
         last_good_age_s = period_before.start_age_s();
     }
 
-    // If every call after the run's first period failed, report a failure share of 100 %. Any
-    // successes in the first period came before the outage, so do not count them.
+    // If a run of at least four periods has successes only in its first period, they came before
+    // the outage. Drop them, so that the reported failure share is 100 %.
     let mut total: Period = run.iter().sum();
     if run.len() > 3
         && run

@@ -13,8 +13,8 @@ use ringfort_base::codec::{self, DecodeError};
 /// The length of one step (sampling interval) in seconds.
 pub const STEP_S: u64 = 10;
 
-/// The maximum number of series that one machine stores. A series with a full history takes 3.4
-/// KiB.
+/// The maximum number of series that one machine stores, not counting `Series::overflow`. A series
+/// with a full history takes 3.4 KiB.
 pub const SERIES_MAX: usize = 512;
 
 /// A history is sent to other nodes in this many parts, so that each part fits into one network
@@ -325,9 +325,8 @@ impl MergedHistory {
             let covered_s = points.last().map_or(0, Point::start_age_s);
             let mut older_points = self.points_of_tier(means, tier, 1);
             older_points.retain(|point| point.start_age_s() > covered_s);
-            // A slot of this coarser tier may overlap the oldest points collected so far. Keeping
-            // both would count the overlap twice, and skipping the slot would leave a gap. So
-            // replace those points with the slot.
+            // The newest of these coarser points may overlap the oldest points collected so far.
+            // Replace those points with it, so that the history has neither an overlap nor a gap.
             if let [newest_coarse_point, _, ..] = older_points.as_slice() {
                 points.retain(|point| point.age_s < newest_coarse_point.age_s);
                 points.extend(older_points);

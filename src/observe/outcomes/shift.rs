@@ -34,9 +34,8 @@ const G_TEST_PERIODIC_MIN: f64 = 12.0;
 /// The maximum number of points before a shift that form its baseline.
 const BASELINE_POINTS_MAX: usize = 30;
 
-/// A shift eventually becomes the new normal. It is reported for at most this multiple of the time
-/// for which the series was in use before it. For example, after one day of use, a shift is
-/// reported for five days.
+/// Limits how long a shift is reported before it counts as the new normal. The limit is this
+/// multiple of the series' time in use before the shift: after one day of use, five days.
 const NEW_NORMAL_FACTOR: u64 = 5;
 
 /// One resolution at which a series is examined. Several are needed, because rare events are
@@ -297,8 +296,8 @@ impl ShiftDetector<'_> {
                 || in_use_before_s >= HOUR_S.min(history_before_s / 4))
     }
 
-    /// Whether the series is still at its new value. Checks the last minute and the last half hour
-    /// in tier 0, because the coarser tiers would show a recovery too late.
+    /// Whether the series is still at its new value over the last minute and the last half hour.
+    /// Uses tier 0, because the coarser tiers would show a recovery too late.
     fn is_ongoing(&self, shift: &Shift) -> bool {
         let latest_points = self.history.points_of_tier(self.means, 0, 1);
         [6, latest_points.len()]
@@ -323,10 +322,10 @@ impl ShiftDetector<'_> {
         let hourly_points = self.points(2, 1);
         let is_yesterday_comparable = points_around(&five_minute_points, DAY_S + shift.age_s)
             .any(|point| shift.resembles_baseline(point));
-        // For the days before yesterday, only hourly slots exist. An hourly mean dilutes a short
-        // shift, so `recurs_in` accepts a much smaller change as a recurrence if `slot_s` is
-        // `HOUR_S`. Such a small change is weak evidence. Accept it only if yesterday's traffic is
-        // not comparable, for example because yesterday was a Sunday.
+        // Days before yesterday have only hourly means, which dilute a short shift. Passing
+        // `HOUR_S` makes `recurs_in` lower its threshold to allow for that, but a match is then
+        // weak evidence. So pass it only if yesterday is not comparable (a Sunday, say). Otherwise
+        // apply the stricter five-minute threshold to the hourly points too.
         let slot_s = if is_yesterday_comparable {
             FIVE_MINUTES_S
         } else {
@@ -351,11 +350,9 @@ impl ShiftDetector<'_> {
         const HOURS_PER_WEEK: usize = 7 * 24;
         let hourly_points = self.points(2, 1);
 
-        // The means of two 24-hour windows are compared. A nightly job near their edges could fall
-        // into only one of them, which would look like a shift. So the window that would appear to
-        // lack the job is extended by an hour at each end. That is the recent window when testing
-        // for a fall, and the earlier window for a rise. The job can then hide a shift, but cannot
-        // cause a false one.
+        // A nightly job at the edge of the two 24-hour windows could fall into only one of them and
+        // look like a shift. So add an hour at each end of the window that is expected to be lower:
+        // the recent one for a fall, the earlier one for a rise.
         let (recent_hours, earlier_hours) = if direction == Direction::Down {
             (0..26, 1..25)
         } else {

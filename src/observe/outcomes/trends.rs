@@ -54,9 +54,8 @@ pub fn find_trends(history: &MergedHistory) -> Vec<Trend> {
         .collect();
     trends.extend(trends_across_callers(history, &trends));
 
-    // Report a new series of successes only if another series with the same activity and component
-    // has fallen. For example, when redirects get a new target, the old target's series falls and
-    // the new target's series begins.
+    // Report a new series of successes only if it may have replaced a fallen series with the same
+    // activity and component. That happens, for example, when redirects get a new target.
     let fallen_series: Vec<Series> = trends
         .iter()
         .filter(|trend| trend.is_fall())
@@ -104,9 +103,8 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
         measure: series.measure,
         in_use_s,
     };
-    // Choose how far back the baseline for a rise may reach. A backlog uses the whole history,
-    // because zeros before its first item are real values. Any other series uses only the time
-    // since its requests were first sent, whatever their result was.
+    // The baseline for a rise begins when these requests were first sent, with any result. For a
+    // backlog it covers the whole history, because zeros before the first item are real values.
     let baseline_limit_s = if category == ResultCategory::Backlog {
         history.covered_s()
     } else {
@@ -170,8 +168,8 @@ fn is_replaced(history: &MergedHistory, series: &Series, fall: &Shift) -> bool {
         })
 }
 
-/// Finds trends that are visible only in the sum over all callers: many callers stop, or a new
-/// caller sends more than all others together.
+/// Finds trends that are visible only in the sum over all callers, for example when many callers
+/// stop or a new caller sends most of the requests.
 fn trends_across_callers(history: &MergedHistory, reported_trends: &[Trend]) -> Vec<Trend> {
     let without_caller = |series: &Series| Series {
         token: String::new(),

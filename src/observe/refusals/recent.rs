@@ -26,8 +26,8 @@ const CLUSTER_FAULT_PERCENT: u64 = 5;
 /// The share of refused requests that raises an alarm if the clients are at fault. It is higher
 /// than [`CLUSTER_FAULT_PERCENT`], because some programs routinely request missing keys.
 const CLIENT_FAULT_PERCENT: u64 = 50;
-/// The maximum number of distinct error codes counted in one step. The limit does not apply to
-/// token errors.
+/// The maximum number of distinct pairs of cause and error code in one step. Refusals because of a
+/// token are exempt.
 const CODES_MAX: usize = 8;
 /// The maximum number of client addresses per code and step. This keeps the window below 400 KiB.
 const ADDRESSES_MAX: usize = 64;

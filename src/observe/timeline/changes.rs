@@ -18,17 +18,15 @@ pub enum Impact {
     OnlyAdds,
     /// Any effect appears at once, as when data is written or an app is deployed.
     Immediate,
-    /// The effect may appear much later, as when a TTL is changed or a sink (an outgoing change
-    /// feed) is paused.
+    /// The effect may appear much later, as when a TTL is changed or a change feed is paused.
     Delayed,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct ActionEffects {
     pub impact: Impact,
-    /// Whether the action can delete data or revoke access. False for the removal of a node,
-    /// because the diagnostic report for support lists node removals separately from the
-    /// destructive actions.
+    /// Whether the action can delete data or revoke access. Removing a node does not count, because
+    /// the diagnostic report lists node removals separately.
     pub is_destructive: bool,
     /// The events that the action causes directly.
     caused_events: &'static [Kind],
@@ -105,9 +103,8 @@ impl ActionEffects {
     }
 }
 
-/// Finds a resource that `change` has altered and that is among `problem_resources`. If there is
-/// one, the change may have caused the problem. `code` is the problem's alarm code, if there is an
-/// alarm.
+/// Finds a resource in `problem_resources` through which `change` may have caused the problem.
+/// `code` is the problem's alarm code, if it has one.
 pub fn find_implicated_resource(
     change: &EventFacts,
     problem_resources: &[Resource],
@@ -122,8 +119,7 @@ pub fn find_implicated_resource(
         return None;
     }
 
-    // The `AccessRefused` alarm can result only from a change to a token or a fleet (a group of
-    // devices), not from a change to a bucket.
+    // Only a change to a token or to a fleet of devices can cause the `AccessRefused` alarm.
     let is_relevant = |kind: &ResourceKind| {
         // `Action::Change` removes none of a fleet's signing keys or access rules, so it cannot
         // cause the fleet's devices to be refused.
@@ -132,9 +128,8 @@ pub fn find_implicated_resource(
         code != Some(Code::AccessRefused) || changes_access
     };
 
-    // The app (JavaScript code that runs in the cluster) can call external servers. If such a
-    // server's address changes, `change.resources` lists both the server and the app. Consider only
-    // the server, because the change affects only the calls to it.
+    // A change to an external server's address lists both the server and the deployed app that
+    // calls it. Consider only the server, because the app's other work is not affected.
     let server_resource = change
         .resources
         .iter()

@@ -16,11 +16,12 @@
 //! hash = SHA-256(prev (32) ‖ seq (8) ‖ at_ms (8) ‖ via (1) ‖ outcome (1) ‖ by ‖ from ‖ what)
 //! ```
 //!
-//! The parentheses give sizes in bytes. Numbers are little-endian. `by` (the author), `from` (the
-//! address) and `what` (the description) are strings, each preceded by its length in 8 bytes. A
-//! missing address is an empty string. The hash omits the entry's machine-readable [`AuditRecord`],
-//! because older releases do not know these records. Those releases can thus still verify the
-//! chain, and earlier exports of the log stay valid.
+//! The parentheses give sizes in bytes. Numbers are little-endian. `by` is the author's name,
+//! `from` the author's address or an empty string, and `what` the description. Each of these
+//! strings is preceded by its length in 8 bytes.
+//!
+//! The hash omits the entry's machine-readable [`AuditRecord`], so that older releases, which have
+//! no such records, can still verify the chain, and earlier exports of the log stay valid.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -37,8 +38,9 @@ pub mod record;
 #[cfg(test)]
 mod tests;
 
-/// The number of entries that each chain retains. They take about 3 MiB on every node. Older
-/// entries remain in backups, and in the nodes' log files until those files are deleted.
+/// A chain drops old entries only if at least this many remain. This many take about 3 MiB on every
+/// node. Older entries remain in backups, and in the nodes' log files until those files are
+/// deleted.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
 /// How the author of a command authenticated. The value is stored, so variants are appended, never
@@ -102,8 +104,8 @@ pub struct AuditEntry {
     pub outcome: AuditOutcome,
     /// The chain hash, which covers this entry and all before it.
     pub hash: [u8; 32],
-    /// The machine-readable form of the description. Serialization skips it, because the stored
-    /// format of an entry cannot be extended. It is stored separately; see [`AuditLog::records`].
+    /// The machine-readable form of the description. It is stored separately (see
+    /// [`AuditLog::records`]), because the stored format of an entry cannot be extended.
     #[serde(skip)]
     pub record: AuditRecord,
     /// Whether [`migrate`] derived `record` from the description, because the entry was written

@@ -10,9 +10,8 @@ use ringfort_base::id::{ClusterId, NodeId};
 
 /// The name suffix of a peer certificate, which a node uses to authenticate to other nodes.
 ///
-/// A node also has a server certificate, which it presents to devices. A server certificate cannot
-/// pass as a peer certificate, even if one of its names has this suffix. It would have other names
-/// too, whereas a peer certificate must have exactly one. It is also not valid for client
+/// The server certificate that a node presents to devices cannot pass as a peer certificate, even
+/// with a name that has this suffix. It has more than one name, and it is not valid for client
 /// authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 

@@ -268,8 +268,8 @@ impl Pattern {
         }
     }
 
-    /// Whether some device id would let this pattern reach keys that `other` grants. For example,
-    /// for a device with the id `site`, `data/{id}/` covers all keys of `data/site/{id}/`.
+    /// Whether, for some device id, this pattern may cover keys that `other` grants to other
+    /// devices. For example, `data/{id}/` gives the device `site` all keys of `data/site/{id}/`.
     pub fn could_overlap(&self, other: &Self) -> bool {
         self.has_id()
             && self.before_id != other.before_id
@@ -394,9 +394,9 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Admits and counts the requests if the device is within its rate. Otherwise returns the
-    /// seconds to wait, and counts nothing. The decision ignores `request_count`, so that even a
-    /// batch larger than the burst allowance can be admitted.
+    /// Counts the requests, or returns the seconds to wait if earlier requests have used up the
+    /// burst allowance. Only earlier requests are checked, so that a batch larger than the
+    /// allowance can be admitted.
     pub fn admit(&mut self, request_count: u64, rate: u32, now_us: u64) -> Result<(), u64> {
         if let Some(excess_us) = self.busy_until_us.checked_sub(now_us + BURST_US) {
             return Err(excess_us / 1_000_000 + 1);
@@ -445,9 +445,8 @@ impl WriteQuotaLimiter {
         Ok(())
     }
 
-    /// Counts bytes that have already been written. The count is not raised above twice the quota.
-    /// A device is blocked until its count drains below one quota, so this cap limits the block to
-    /// an hour.
+    /// Counts bytes that have already been written. Does not raise the count above twice the quota,
+    /// so these bytes block the device for at most an hour.
     pub fn charge_after_write(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
         // Admitting 0 bytes only drains the leaky bucket.
         let _admit_result = self.admit(0, bytes_per_hour, now_ms);

@@ -14,8 +14,8 @@ use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
 /// The prefixes that mark an area as a document or a sink instead of a bucket. An older release
-/// takes `document:NAME` or `sink:NAME` for a bucket name. That is safe: no real bucket name
-/// contains a colon, so that release grants no access for the area.
+/// reads such an area as a bucket name. It then grants no access, because no real bucket name
+/// contains a colon.
 pub const DOCUMENT_PREFIX: &str = "document:";
 pub const SINK_PREFIX: &str = "sink:";
 
@@ -212,10 +212,9 @@ impl From<Vec<Scope>> for Rights {
 
 /// One element of the serialized form of [`Rights`]. Variants are appended, never reordered.
 ///
-/// Older releases have no areas, and store a token's rights as a list of `Scope`. To stay
-/// compatible, the variants before `Area` have the same numbers as in `Scope`. An older release
-/// fails to decode a token that has areas. That is intended: ignoring the areas would grant access
-/// to all data.
+/// The variants before `Area` have the same numbers as in `Scope`, because older releases store a
+/// token's rights as a list of `Scope`. Those releases fail to decode a token with areas. That is
+/// intended, because ignoring the areas would grant access to all data.
 ///
 /// Backups store rights as JSON, so the serialized variant names must not change either.
 #[derive(Serialize, Deserialize)]

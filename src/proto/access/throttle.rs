@@ -1,6 +1,6 @@
 //! Slows down the guessing of secrets. The first few failures are free: they cause no wait. After
-//! those, the wait doubles with each failure, up to a cap. Nobody is locked out for longer than the
-//! cap. A period without failures resets the count.
+//! those, the wait doubles with each failure, up to a cap, so there is no permanent lockout. A
+//! period without failures resets the count.
 //!
 //! Each attempt is counted as a failure in advance, before it runs. Otherwise an attacker could
 //! start many attempts in parallel before the first failure is counted. If the attempt succeeds or

@@ -11,9 +11,9 @@
 //!    the ETag from step 1.
 //! 3. The turn writes the row without these calls, and with the archive's new ETag.
 //!
-//! An archive thus holds only committed calls. A call leaves the row (step 3) only after it is
-//! archived (step 2). A lookup therefore misses no call, as long as it reads the archive version
-//! that the row refers to, or a later version. A turn may safely stop between any two steps.
+//! An archive thus holds only committed calls, and a call leaves the row only after it is archived.
+//! A turn may therefore stop after any step. A lookup finds every call, provided that the archive
+//! it reads is at least as new as the one that the row refers to.
 //!
 //! ```text
 //! key   = [the object's id][the row's partition: u8]
@@ -29,10 +29,11 @@ use crate::kv::object::{Action, Condition};
 use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::BucketId;
 
-/// The number of calls that a row collects before they move to the archive. A lower number would
-/// rewrite the archive too often, and a higher one would make the row too large. The number must
-/// exceed `DEDUP_CALLS_MIN` (16), the number of latest calls that never expire. Otherwise even a
-/// rarely called object would reach this limit and need an archive.
+/// The number of calls that a row collects before they move to the archive. It trades the size of
+/// the row against how often the archive is rewritten.
+///
+/// It must exceed `DEDUP_CALLS_MIN`, the number of latest calls that an object always retains.
+/// Otherwise even a rarely called object would need an archive.
 pub const ROW_CALLS_MAX: usize = 20;
 const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";
@@ -49,9 +50,8 @@ pub fn archive_key(row_key: &IndexKey) -> Option<Key> {
     Key::new([row_key.user_key(), &[row_key.partition().0]].concat()).ok()
 }
 
-/// Returns the key for restoring an archive from a backup. Its row is restored into
-/// `objects_bucket`, which may change the row's partition. The archive's key contains that
-/// partition, so it changes too.
+/// Returns the new key of an archive whose row is restored from a backup into `objects_bucket`. The
+/// key contains the row's partition, which depends on the bucket.
 pub fn restored_archive_key(key_in_backup: &Key, objects_bucket: BucketId) -> Option<Key> {
     let (_partition, object_id) = key_in_backup.as_bytes().split_last()?;
     archive_key(&IndexKey::new(

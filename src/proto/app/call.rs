@@ -15,8 +15,8 @@ pub struct ObjectCall {
     /// Identifies the caller, such as a device or a visitor of the app's web pages. For a timer
     /// run, it identifies the object.
     pub sender_id: Option<u64>,
-    /// The caller and argument to which the call's `once` (idempotency) key is bound. This field is
-    /// not serialized. Its value is sent separately, in [`crate::message::Request::ScopedCall`].
+    /// The caller and argument to which the call's `once` (idempotency) key is bound. It is sent
+    /// separately, in [`crate::message::Request::ScopedCall`].
     #[serde(skip)]
     pub once_scope: Option<OnceScope>,
 }

@@ -118,9 +118,9 @@ impl OnceKey {
 
         let hash = checksum::sha256_16(&[&caller_hash, unscoped_form.as_bytes()]);
         let key_part = format!("#{}", codec::base64url(hash.split_at(12).0));
-        // Omit `unscoped_form` if the key parses as a job id. When a queue job calls an object, the
-        // job's id is stored as an unscoped `once` key. Another caller could send that id as its
-        // own key. Its `unscoped_form` would match the stored key and reveal the job's result.
+        // A call from a queue job stores the job's id as an unscoped key. So omit `unscoped_form`
+        // if this key looks like a job id. Otherwise any caller could obtain that call's result by
+        // sending the id.
         let unscoped_form = JobId::parse(once_key).is_none().then_some(unscoped_form);
         Self {
             key_part_len: key_part.len(),

@@ -5,16 +5,15 @@
 //! committed in the row (a transactional outbox). Later it is *delivered*: written to its target
 //! key. Any node may deliver a put, more than once and at any later time.
 //!
-//! The delivery is conditional: the target key's timestamp must be older than the put's commit
-//! timestamp. If this condition fails, which is unusual, there are two cases:
-//! - The put is dropped as superseded (obsolete) if an earlier method call or timer run committed
-//!   it, and another writer has changed the key since. The object's own puts do not count as such a
-//!   change. For example, the outbox may hold puts A and B to one key. If A is delivered after B
-//!   was committed, the key's timestamp is newer than B's commit, yet B must still replace A.
-//! - Otherwise the put is written. The key's timestamp is inconclusive here: it may be from the
-//!   same millisecond as the commit, or from a wrong clock. So the delivering node reads the key,
-//!   and then checks that the object's row is unchanged. An unchanged row proves that no later put
-//!   of the object wrote the key. The node then replaces exactly the version that it has read.
+//! The delivery is a conditional write: the target key's timestamp must be older than the put's
+//! commit timestamp. In the rare case that it is not, the node reads the key and does one of two
+//! things:
+//! - It drops the put as superseded, if an earlier method call or timer run committed the put and
+//!   the key has changed since. A change by one of the object's earlier puts does not count,
+//!   because that put may have been delivered late.
+//! - Otherwise it overwrites the version that it has read, whose timestamp may, for example, come
+//!   from a wrong clock. First it checks that the object's row is unchanged, which proves that this
+//!   version is not from a later put of the object.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,9 +24,8 @@ use ringfort_base::id::BucketId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PutCommit {
-    /// The id of the put's target bucket at the time of the commit. A restore gives the bucket a
-    /// new id, and its values new timestamps. If the id has changed, `stamp` therefore cannot be
-    /// compared with the timestamps in the bucket.
+    /// The id of the put's target bucket at the time of the commit. A different id means that the
+    /// bucket was restored, with new timestamps that cannot be compared with `stamp`.
     pub bucket: BucketId,
     /// The hybrid logical clock timestamp of the commit.
     pub stamp: Stamp,
@@ -40,9 +38,9 @@ impl PutCommit {
         self.bucket == bucket && self.stamp >= Stamp::after(last_restore_ms, None)
     }
 
-    /// Whether the put is obsolete, given the timestamp of its target key's current version. It is
-    /// obsolete if that version was written at or after the commit. This includes a version that an
-    /// earlier delivery of this same put wrote. A timestamp in the future supersedes nothing.
+    /// Whether the target key's current version was written between the commit and now, inclusive.
+    /// Such a version supersedes the put, even if it comes from an earlier delivery of this put. A
+    /// version with a timestamp in the future does not.
     pub fn is_superseded_by(self, version_timestamp: Stamp, now_ms: u64) -> bool {
         (self.stamp..Stamp::after(now_ms.saturating_add(1), None)).contains(&version_timestamp)
     }

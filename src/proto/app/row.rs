@@ -19,15 +19,13 @@ pub const ALARMS_INDEX: &str = "alarms";
 /// collide with an app's alarm, because alarm names in a manifest cannot start with an underscore.
 pub const REPEATED_FAILURE_ALARM: &str = "_stuck";
 const ALARM_FAILURES_MIN: u32 = 4;
-/// To deduplicate retries, an object records each call that has an idempotency (`once`) key. It
-/// retains this many of the latest calls, whatever their age and size. It retains earlier calls
-/// while they are younger than [`DEDUP_WINDOW_MS`] and the total size is within
+/// How many of its latest calls with an idempotency (`once`) key an existing object always retains,
+/// to deduplicate retries. Older calls are retained within the limits [`DEDUP_WINDOW_MS`] and
 /// [`DEDUP_BYTES_MAX`].
 const DEDUP_CALLS_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
-/// A retained call's age is the sum of the gaps between consecutive calls, from that call until
-/// now. Each gap counts as at most this long. Without the cap, an outage, a restore or a clock jump
-/// would expire the very calls that are about to be retried.
+/// The most that one pause between calls adds to the age of the retained calls. Without this cap,
+/// an outage, a restore or a clock jump would expire calls just before they are retried.
 const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
 const DEDUP_BYTES_MAX: usize = 64 << 10;
 const DEDUP_CALL_OVERHEAD_BYTES: usize = 40;
@@ -38,9 +36,8 @@ const DEDUP_AFTER_REMOVAL_MS: u64 = 24 * 3_600_000;
 const DELIVERY_GRACE_MS: u64 = 5_000;
 const FIRST_BACKOFF_MS: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 10 * 60_000;
-/// The longest back-off after a failed delivery of a `Put`. It is short because the cause may be
-/// harmless. For example, a put that enqueues a job fails while the job's group in the queue is
-/// full. Only a retry can detect that the group has room again.
+/// The longest back-off after a failed delivery of a `Put`. It is short because the cause may be a
+/// full job group in a queue, and only a retry can detect that the group has room again.
 const DELIVERY_BACKOFF_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
@@ -260,8 +257,8 @@ impl ObjectRow {
                     .completed_at_ms
                     .saturating_add(DEDUP_AFTER_REMOVAL_MS),
             ),
-            // If the archive has already expired, it is deleted right after this row is written.
-            // That deletion may fail, so the `max` makes the row due again after a back-off.
+            // An expired archive is deleted right after this row is written. The `max` schedules a
+            // retry in case that deletion fails.
             (None, Some(archive)) => Some(
                 archive
                     .newest_call_ms

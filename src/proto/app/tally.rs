@@ -109,16 +109,16 @@ impl CallCounts {
             process_deaths,
             ..
         } = *self;
-        // Ignore failures that all come from one device. That device could otherwise force a
-        // rollback, even of a version that was deployed to block it.
+        // Ignore failures that all come from one device, unless it is the only caller. That device
+        // could otherwise force a rollback, even of a version that was deployed to block it.
         if self.fails_for_only_one_device() {
             return None;
         }
 
-        // Process deaths count in two cases. Either the fault is new: the previous version had no
-        // deaths, or failed for only one device. Or at least half of the calls kill a process, and
-        // the death rate has at least doubled. Rates are compared by cross-multiplication.
+        // Multiplies without overflow. The rates below are compared by cross-multiplication.
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
+        // Process deaths count if they are a new problem, or if at least half of the calls kill a
+        // process and that rate has at least doubled.
         let is_new_fault = previous.process_deaths == 0 || previous.fails_for_only_one_device();
         let most_calls_kill_process = 2 * process_deaths >= calls
             && product(process_deaths, previous.calls)
@@ -135,8 +135,8 @@ impl CallCounts {
             || 2 * product(calls - failures, previous.calls)
                 < product(previous.calls - previous.failures, calls);
         let is_failing = failures >= FAILURES_MIN && failures * CALLS_PER_TOLERATED_FAILURE > calls;
-        // The message says "own code" because `failures` omits errors that an HTTP handler merely
-        // passed on from an app object's method or from an external server.
+        // The message says "own code" because `failures` excludes errors that an HTTP handler only
+        // passes on from an app object or an external server.
         (is_failing && is_worse)
             .then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }

@@ -23,9 +23,8 @@
 //! writes nothing, a read must confirm the copy before the response is sent.
 //!
 //! Puts that cannot be delivered stay in the row, as its *backlog*. Calls continue despite a
-//! backlog, because a call may be needed to unblock the delivery. A call is refused only if its
-//! puts would make the backlog too large, or have the same bucket and job group as an undelivered
-//! put. See `check_backlog` for the exceptions.
+//! backlog, because a call may be needed to unblock the delivery. But a call that adds puts may be
+//! refused; see `check_backlog`.
 //!
 //! The driver may give up at any step. The call has then had no effect, unless a write succeeded or
 //! had an unknown outcome.
@@ -199,10 +198,9 @@ impl Turn {
         }
     }
 
-    /// Sets the queue job that makes this call. Such a call may add puts despite a backlog, because
-    /// refusing it could deadlock. For example, an undelivered put may be waiting for room in this
-    /// job's group in the queue. That room appears only when the job finishes, and the job cannot
-    /// finish without this call.
+    /// Sets the queue job that makes this call. A job has more freedom to add puts to a backlog, to
+    /// avoid a deadlock: the backlog may be waiting for room in the queue, which appears only when
+    /// the job finishes.
     #[must_use]
     pub fn with_calling_job(self, calling_job: Option<RunningJob>) -> Self {
         Self {
@@ -245,8 +243,8 @@ impl Turn {
         value_and_etag: Option<(&[u8], String)>,
         now_ms: u64,
     ) -> TurnStep {
-        // Only a method call may start from the local row. A timer often appears due only because
-        // the local replica lags, so running the timer's method would be wasted work.
+        // Only a method call may start from the local row. A timer that looks due in a stale row
+        // has often run already.
         if !matches!(self.trigger, Trigger::Call { .. }) {
             return TurnStep::Read;
         }
@@ -314,9 +312,9 @@ impl Turn {
         self.etag.as_ref()
     }
 
-    /// Whether an earlier turn committed the put at `index`. Only such a put can be superseded by a
-    /// newer write to its key. A put of the current turn always overwrites the key. That is
-    /// linearizable: the turn has not responded yet, so its puts can count as the latest writes.
+    /// Whether an earlier turn committed the put at `index`. Only such a put is dropped if its key
+    /// has a newer value. The current turn's puts always overwrite their keys, which is
+    /// linearizable because the turn has not responded yet.
     pub fn is_put_from_earlier_turn(&self, index: usize) -> bool {
         !matches!(self.phase, TurnPhase::Committing(_))
             || index + self.new_put_count < self.row.outbox.len()
@@ -341,9 +339,8 @@ impl Turn {
     /// Otherwise, if only some puts failed, all would be delivered again, and a job could run
     /// twice.
     ///
-    /// A delivered put stays in the row while a later put to the same key is undelivered. When the
-    /// later put is delivered, the key holds the earlier put's value. Only the retained put shows
-    /// that this value came from the object itself, not from another writer; see
+    /// A delivered put stays in the row while a later put to the same key is undelivered. The later
+    /// put's delivery needs it to tell the object's own value from another writer's; see
     /// [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.outbox.iter().enumerate();
@@ -371,10 +368,9 @@ impl Turn {
         self.is_dirty |= !removable_indexes.is_empty();
     }
 
-    /// Sets the delay before the next delivery attempt. Pass `Some` only if all remaining puts
-    /// target buckets that are being restored, and so refuse writes. The wait does not count as a
-    /// failure of the object, and calls may add more puts meanwhile. Call this before
-    /// [`Self::on_delivered`].
+    /// Postpones the next delivery attempt without counting a failure. Calls may add more puts
+    /// meanwhile. Pass `Some` only if all remaining puts target buckets that refuse writes during a
+    /// restore. Call this before [`Self::on_delivered`].
     pub fn set_restore_delay(&mut self, delay_ms: Option<u64>) {
         self.restore_delay_ms = delay_ms;
     }
@@ -458,9 +454,9 @@ impl Turn {
         })
     }
 
-    /// Returns the step that runs the method. If the archive is needed and has not been read,
-    /// returns the step that reads it. Finishes the turn without running the method if the call is
-    /// a repeat, no timer is due, or the method cannot run.
+    /// Returns the next step: reading the archive if it is still needed, or else running the
+    /// method. Finishes the turn instead if the call is a repeat, no timer is due, or the method
+    /// cannot run.
     fn run_or_finish(&mut self, now_ms: u64) -> TurnStep {
         if self.archive.is_none() && self.needs_archive() {
             return TurnStep::ReadArchive;
@@ -607,21 +603,19 @@ impl Turn {
         match &self.calling_job {
             Some(job) if is_from_target_queue(job) && backlog_bytes <= BACKLOG_BYTES_MAX => Ok(()),
             // The backlog is full, and drains only when jobs in the calling job's queue finish.
-            // After `PutsUndelivered` the job would retry, and might never succeed. Return
-            // `MethodThrew` instead, which counts as a failure of the job.
+            // `PutsUndelivered` could make this job retry forever, so return `MethodThrew`, which
+            // counts as a failure of the job.
             Some(job) if is_from_target_queue(job) => Err(Refusal::MethodThrew(
                 "the jobs of this queue enqueue more jobs into it than the object can keep"
                     .to_owned(),
             )),
-            // Jobs of the backlog's target queues (above) must finish before the backlog can drain,
-            // so room is reserved for them. Other jobs may add any puts only up to half of the size
-            // limit. During a restore, the same goes for callers that are not jobs. In all
-            // remaining cases, no new put may have the same bucket and job group as an undelivered
-            // put.
+            // Other jobs, and any caller during a restore, may freely fill half of the backlog.
+            // That leaves room for jobs of the target queues, which must finish for it to drain.
             Some(_) if backlog_bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
             None if backlog_bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_delay_ms.is_some() => {
                 Ok(())
             }
+            // Otherwise no new put may have the same bucket and job group as an undelivered put.
             _ if backlog_bytes <= BACKLOG_BYTES_MAX
                 && !new_puts.iter().any(waits_behind_backlog) =>
             {
@@ -741,9 +735,9 @@ impl Turn {
         let previous_due_ms = self.row.due_at_ms;
         self.row.prune_and_reschedule(now_ms, self.restore_delay_ms);
 
-        // While there is a backlog, only a timer turn may postpone the due time. Frequent calls
-        // could otherwise keep timer turns from ever running. `REPEATED_FAILURE_ALARM` would then
-        // never be raised, because only timer turns count delivery failures.
+        // While there is a backlog, only a timer turn may postpone the due time. Only timer turns
+        // count delivery failures, so frequent calls could otherwise keep `REPEATED_FAILURE_ALARM`
+        // from being raised.
         if let Some(due) = previous_due_ms
             && self.delivery_error.is_some()
             && self.trigger != Trigger::Timer
@@ -768,10 +762,10 @@ impl Turn {
     }
 }
 
-/// Derives each job's idempotency key from `origin`, which must uniquely identify the turn. If the
-/// turn is repeated after a restore, its jobs thus get the same ids. The job's content is hashed
-/// too, because a repeated turn may produce a different job. That job needs a new id, since workers
-/// drop a job whose id they have already seen.
+/// Derives each job's idempotency key from `origin`, which must uniquely identify the turn, and
+/// from the job's content. A turn that is repeated after a restore thus reuses a job's id only if
+/// the content is the same. This matters because workers drop a job whose id they have already
+/// seen.
 pub fn derive_job_keys(puts: &mut [Put], origin: &str) {
     for (index, put) in puts
         .iter_mut()

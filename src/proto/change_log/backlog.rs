@@ -25,8 +25,8 @@ use ringfort_base::id::{BucketId, PartitionId};
 /// How long a node waits before it sends the entries of a partition that it has taken over.
 /// Meanwhile the former leader stops and saves its progress.
 pub const TAKEOVER_DELAY_MS: u64 = 2000;
-/// How long a partition is skipped after one of its entries could not be sent. The delay is long
-/// enough to try all other partitions before this one is retried, even if each of them fails too.
+/// How long a partition is skipped after one of its entries could not be sent. That leaves time to
+/// try all other partitions first, even if they all fail too.
 const PARTITION_BACKOFF_MS: u64 = 5000;
 /// How long an entry is skipped after it has failed in a single-entry batch. This exceeds
 /// [`PARTITION_BACKOFF_MS`], so that the later entries of its partition are sent first.
@@ -72,18 +72,17 @@ pub struct FeedCounts {
     pub waiting_count: u64,
     /// The number of entries that the receiver has rejected.
     pub parked_count: u64,
-    /// The candidates for the oldest waiting entry. In the oldest hour with waiting entries, each
-    /// range of them contributes its first entry. There can be several, because the entry numbers
-    /// of different writers are not ordered by time.
+    /// The candidates for the oldest waiting entry: the first entry of each waiting range in the
+    /// oldest hour. Entry numbers do not show which is oldest, because each writer counts
+    /// separately.
     pub oldest_candidates: Vec<EntryId>,
 }
 
 #[derive(Debug, Default)]
 pub struct Backlog {
     logs: BTreeMap<BucketId, LogDefinition>,
-    /// The id that the next new log will get. An unknown log with a lower id has been removed. An
-    /// unknown log with this id or a higher one is new: its entries may arrive before this node
-    /// learns of the log.
+    /// The id that the next new log will get. An unknown log with a lower id has been removed. Any
+    /// other unknown log is new, and its entries have arrived before its definition.
     next_log_id: Option<BucketId>,
     segments: BTreeMap<Segment, HeldSegment>,
     bytes_by_log: BTreeMap<BucketId, u64>,
@@ -282,8 +281,8 @@ impl Backlog {
     }
 
     /// Records a segment's progress from a quorum read. `written_ms` is when that progress was
-    /// written. A new leader needs this read, because its local progress may be stale. It would
-    /// otherwise resend entries that other nodes have sent.
+    /// written. Without this read, a new leader with stale local progress would resend entries that
+    /// other nodes have sent.
     pub fn on_quorum_read(
         &mut self,
         segment: Segment,

@@ -36,8 +36,7 @@ pub struct LoggedChange {
 
 impl LoggedChange {
     /// Creates the change for a write to a map bucket, whose values are records of fields. The
-    /// change holds a tombstone as a placeholder. It needs no value, because the current record is
-    /// read when the change is delivered.
+    /// change holds only a placeholder tombstone, because the current record is read at delivery.
     pub fn for_map_write(
         key: Blob,
         (stamp, dot): (Stamp, Dot),
@@ -59,9 +58,9 @@ impl LoggedChange {
         }
     }
 
-    /// Creates the change for a write to a strongly consistent bucket. The operation id is a hash
-    /// of the version's timestamp and write id (dot). That hash identifies the request, because in
-    /// such a bucket a request creates only one version, even if it is retried.
+    /// Creates the change for a write to a strongly consistent bucket. In such a bucket even a
+    /// retried request creates only one version, so a hash of the version's timestamp and dot
+    /// serves as the operation id.
     pub fn for_strong_write(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
         let op_id = xxhash_rust::xxh3::xxh3_128(
             &postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default(),

@@ -73,8 +73,8 @@ impl Segment {
 pub struct EntryId {
     pub segment: Segment,
     /// The node that wrote the entry, and a counter. The writer counts separately for each bucket,
-    /// partition and set of addressees, so its entry numbers are consecutive. This is not the `Dot`
-    /// of the logged write, whose counter also advances for other buckets and would leave gaps.
+    /// partition and set of addressees, so that its entry numbers are consecutive. The `Dot` of the
+    /// logged write would leave gaps: its counter is shared with other buckets.
     pub number: Dot,
 }
 
@@ -205,9 +205,8 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// Returns an entry's term in the hourly checksum, which is the sum of the terms of that hour's
-/// entries. The term is the first four bytes of the SHA-256 of the entry's id. It is small enough
-/// for any receiving database to sum without overflow.
+/// Returns what an entry adds to the checksum of its hour: the first four bytes of the SHA-256 of
+/// its id. The terms are this small so that a receiving database can sum them without overflow.
 pub fn checksum_term(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()

@@ -18,8 +18,8 @@ const SLOW_BATCH_MS: u64 = BASE_DEADLINE_MS * 2 / 3;
 /// A large entry can make a batch exceed its byte limit. The initial deadline then grows by the
 /// time to send the excess bytes at this speed.
 const EXCESS_BYTES_PER_S: u64 = 4096;
-/// The slowest supported link speed for a large entry. A doubled deadline is capped at
-/// `DEADLINE_MS_MAX`, plus the time to send the bytes beyond the batch's byte limit at this speed.
+/// The slowest supported link speed. The longest deadline for a batch is `DEADLINE_MS_MAX` plus the
+/// time to send its excess bytes at this speed.
 const EXCESS_BYTES_PER_S_MIN: u64 = 64;
 /// The most times that the deadline is doubled. By then every batch has reached its longest
 /// deadline, so more doublings would have no effect.

@@ -36,11 +36,11 @@ pub enum DeliveryOutcome {
 
 /// A request to resend entries.
 ///
-/// The type has a second use, as a *parking record*. It records that a delivered entry was resent
-/// and then parked. The entry's outcome cannot show this, because `Delivered` overrides `Parked`. A
-/// parking record has the key `!request_id` (bitwise NOT). Its `completed` holds the entries that
-/// were parked, and its `requested` holds those that were unparked again. So an entry is parked
-/// while it is in `completed` but not in `requested`.
+/// The type is also used as a *parking record*, for delivered entries that were resent and then
+/// parked. Their outcome cannot show this, because `Delivered` overrides `Parked`.
+///
+/// A parking record is stored under `!request_id` (bitwise NOT). Parking an entry adds it to
+/// `completed`, and unparking it adds it to `requested`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
     requested: EntryNumberSet,
@@ -115,9 +115,9 @@ impl DeliveryProgress {
         self.removable.merge(&other.removable);
     }
 
-    /// Stores why an entry was parked. Of two reasons for one entry, the lexically greater wins. If
-    /// there are more than [`REASONS_MAX`] reasons, the one with the lowest map key is evicted.
-    /// These rules make the order of merges irrelevant.
+    /// Stores why an entry was parked. So that the order of merges does not matter, the lexically
+    /// greater of two reasons for an entry wins, and the lowest map key is evicted once there are
+    /// more than [`REASONS_MAX`] reasons.
     fn record_reason(&mut self, sink: SinkId, entry_number: Dot, reason: &str) {
         let reason = reason
             .get(..reason.floor_char_boundary(REASON_BYTES_MAX))
@@ -403,9 +403,9 @@ impl ProgressLedger {
             .waiting_entries(sink, local_entries)
     }
 
-    /// Marks each of `local_entries` as removable if no sink needs it. Only saved outcomes count,
-    /// because an unsaved outcome could be lost after the entry is deleted. The sink's hourly
-    /// delivery report would then lack proof that the entry was delivered.
+    /// Marks each of `local_entries` as removable if no sink needs it. Only saved outcomes count.
+    /// Otherwise a crash could lose the outcome of a deleted entry, and the sink's hourly delivery
+    /// report could not show that it was delivered.
     pub fn mark_removable(
         &mut self,
         segment: Segment,

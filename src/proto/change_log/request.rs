@@ -1,7 +1,12 @@
 //! The requests and responses that nodes exchange about sinks. A sink delivers the entries of a
-//! bucket's change log to another system. Each partition's entries are delivered by one node. A
-//! `log` field is the id of the internal bucket that holds a change log, and a `lease` field is a
-//! lease id. Variants are encoded by position, so append new ones and never reorder.
+//! bucket's change log to another system. Each partition's entries are delivered by one node. An
+//! undelivered entry is either *waiting* for delivery, or *parked* until an operator retries or
+//! drops it.
+//!
+//! A `log` field is the id of the internal bucket that holds a change log. A `lease` field is a
+//! lease id.
+//!
+//! The enums are encoded by variant index, so add variants only at the end.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,8 +36,7 @@ pub enum SinkRequest {
         first_hour: u64,
         last_hour: u64,
     },
-    /// Lists a page of parked entries. An entry is parked (set aside) until an operator retries or
-    /// drops it.
+    /// Lists a page of parked entries.
     ListParked {
         sink: String,
         after: Option<EntryId>,

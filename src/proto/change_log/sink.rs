@@ -137,8 +137,7 @@ impl Definition {
 pub struct Feed {
     pub id: SinkId,
     /// The number of full copies started. A full copy sends all of the bucket's values to the sink.
-    /// `SinkCommand::FullCopyProgress` carries this number as `copy_count`, so that late progress
-    /// reports of an earlier copy can be ignored.
+    /// A progress report whose `copy_count` differs from this number belongs to an earlier copy.
     pub full_copy_count: u32,
     /// The last key that the running full copy has written to the change log, or `None` if no full
     /// copy is running.
@@ -324,7 +323,7 @@ impl Document {
 }
 
 impl Sink {
-    /// Returns the sink as users write it, without its secrets.
+    /// Returns the sink as users write it, without `secret` and `authorization`.
     pub fn to_document(&self) -> Document {
         self.definition
             .to_document(self.feeds.keys().cloned().collect())

@@ -1,8 +1,9 @@
-//! Decides how far to trust the wall clock when removing expired values. Reads hide an expired
-//! value at once, but the value reappears if the clock is corrected. Removal is final: a clock that
-//! is nine hours ahead for a minute would remove all values with less than nine hours to live. So
-//! removal uses an [`ExpiryTime`] that ignores a forward jump until the clock has been stable for
-//! [`CLOCK_TRUSTED_AFTER`].
+//! Decides how far to trust the wall clock when removing expired values.
+//!
+//! A clock that is briefly nine hours ahead makes all values with less than nine hours to live look
+//! expired. Reads only hide those values, so they reappear when the clock is corrected. Removing
+//! them would be irreversible. So removal uses an [`ExpiryTime`], which ignores a forward jump for
+//! at least [`CLOCK_TRUSTED_AFTER`].
 //!
 //! A jump is detected by comparing the wall clock with the monotonic clock. The monotonic clock
 //! restarts at boot, so the time that a machine was off counts as a jump too. Only the time that
@@ -23,9 +24,9 @@ const READING_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// needs this long to get the time from the network.
 const BOOT_GRACE_PERIOD: Duration = Duration::from_secs(180);
 
-/// One year after 1970. A lower `ExpiryTime::trusted_ms` means that the node has no trusted time
-/// yet. Such a node starts that value at 0, and the value advances while the node runs. It never
-/// reaches a year that way, because the node trusts its wall clock long before.
+/// A trusted time below this (one year after 1970) means that the node has no trusted time yet. On
+/// such a node the value counts up from 0, and the wall clock becomes trusted long before the count
+/// could reach a year.
 const TRUSTED_TIME_MIN_MS: u64 = 365 * 86_400_000;
 
 /// The monotonic clock and the wall clock, read at the same moment.
@@ -59,10 +60,11 @@ impl ExpiryTime {
         }
     }
 
-    /// Returns the current time for the expiry check of a value written at `written_ms`. A value
-    /// written after the last jump is checked against the wall time, and an older value against the
-    /// trusted time. A `written_ms` in the future counts as older too. Such a timestamp was
-    /// advanced to sort after an earlier write, so the value may really predate the jump.
+    /// Returns the current time for the expiry check of a value written at `written_ms`: the wall
+    /// time if the value was written after the last forward jump, and otherwise the trusted time.
+    ///
+    /// A `written_ms` in the future also gets the trusted time. Such a timestamp was advanced to
+    /// sort after an earlier write, so it does not show when the value was written.
     pub fn now_ms_for(self, written_ms: u64) -> u64 {
         if (self.jumped_at_ms..=self.wall_ms).contains(&written_ms) {
             self.wall_ms
@@ -79,10 +81,9 @@ pub struct ClockHistory {
     /// The history is divided into windows that last [`CLOCK_TRUSTED_AFTER`]. This is the age of
     /// the current window.
     window_age_ms: u64,
-    /// The total of the forward jumps that are not trusted yet: at index 0 since the previous
-    /// window began, and at index 1 since the current window began. Backward jumps reduce both
-    /// totals, but never below 0. When a window ends, the total at index 1 moves to index 0, and
-    /// index 1 restarts at 0. So a jump becomes trusted after one to two windows.
+    /// The sums of the forward jumps since the previous window began (index 0) and since the
+    /// current window began (index 1). Backward jumps reduce the sums, but never below 0. A jump
+    /// becomes trusted when neither sum includes it any more, which takes one to two windows.
     untrusted_jump_ms: [u64; 2],
     /// The wall time after the last forward jump.
     jumped_at_ms: u64,
@@ -123,7 +124,7 @@ impl ClockHistory {
     }
 
     /// Records a clock reading. Returns how far the wall clock has jumped since the previous
-    /// reading, or `None` if there is no jump to report.
+    /// reading, or `None` if the jump is below `CLOCK_SKEW_MAX` or leaves `net_jump_ms` unchanged.
     pub fn record_reading(&mut self, reading: ClockReading) -> Option<i64> {
         let previous_reading = std::mem::replace(&mut self.last_reading, reading);
         let is_same_boot = reading.boot_id == previous_reading.boot_id && reading.boot_id != 0;
@@ -194,8 +195,8 @@ impl ClockHistory {
         };
 
         let jump_size_ms = self.net_jump_ms.unsigned_abs();
-        // The report lasts as long as the net jump, up to a cap. For example, a jump of nine hours
-        // is reported for nine hours. After that it no longer matters.
+        // The report lasts as long as the net jump, up to a cap: a jump of nine hours is reported
+        // for nine hours.
         let report_duration_ms = jump_size_ms.min(2 * millis(CLOCK_TRUSTED_AFTER));
         self.report_remaining_ms = if jump_size_ms < millis(CLOCK_SKEW_MAX) {
             0

@@ -3,19 +3,20 @@
 //! for stored values, and `control` for the Raft log. See ADR 23.
 //!
 //! A journal is written in numbered batches, called commit groups. Its position is the number of
-//! its last durable group. A node reports its journals' positions with every ack and by gossip. So
-//! a peer that relies on a write has also recorded a position that covers the write. A starting
-//! node requests these recorded positions from its peers before it acks, responds or votes. If a
-//! recorded position is higher than the journal's position, the node has lost acked data.
+//! its last durable group. A node reports its journals' positions with every ack and by gossip, and
+//! its peers record them.
+//!
+//! A starting node requests the recorded positions from its peers before it acks, responds or
+//! votes. If a recorded position is higher than the journal's position, the node has lost acked
+//! data. It then copies that data back from its peers, which is called a *refill*.
 //!
 //! Invariants:
-//! - A node reports positions only after the check has passed, and never during a refill (while it
-//!   copies lost data back from its peers). So during the check, every recorded position comes from
-//!   an intact journal and an earlier run of the process. If such a position is beyond this run's
-//!   starting position, it proves a loss.
+//! - A node reports positions only after the check has passed, and never during a refill. So every
+//!   position that the check receives was reported by an earlier run of the process, from an intact
+//!   journal.
 //! - [`JournalPosition::group_at_start`] does not advance across restarts until the check has
-//!   passed. Each start appends groups. If they counted, repeated restarts could bring the journal
-//!   up to the recorded position and hide the loss.
+//!   passed. Otherwise the groups that each start appends could bring the journal up to the
+//!   recorded position, and hide the loss.
 //! - A refilled journal gets a new id. A position with the new id replaces the recorded position,
 //!   and is never compared with it.
 //! - Except after a refill, a recorded position never decreases.
@@ -32,7 +33,8 @@ use ringfort_base::id::NodeId;
 pub struct JournalPosition {
     /// A random id that survives restarts, and changes when the journal is refilled after a loss.
     pub journal_id: u64,
-    /// The last durable commit group when this run of the node began.
+    /// The last durable commit group when this run of the node began. If the previous run ended
+    /// before the durability check passed, this is still that run's value.
     pub group_at_start: u64,
     /// The last durable commit group.
     pub last_group: u64,
@@ -85,9 +87,9 @@ impl JournalGap {
     }
 }
 
-/// Returns the new id of a refilled journal. Its upper 32 bits are a hash of `previous_id`, so that
-/// `find_gap` can tell that the refill has recovered the writes acked under that id. The lower 32
-/// bits are random, so a second rollback and refill of the same disk yields a different id.
+/// Returns the new id of a refilled journal. The upper 32 bits are a hash of `previous_id`, by
+/// which `find_gap` recognizes the journal as its successor. The lower 32 bits are random, so two
+/// refills of the same journal get different ids.
 pub fn refilled_journal_id(previous_id: u64, random: u64) -> u64 {
     predecessor_hash(previous_id) << 32 | random >> 32
 }
@@ -216,19 +218,19 @@ impl PeerPositions {
 pub enum JournalVerdict {
     /// Too few peers have responded.
     Wait,
-    /// No peer has recorded more than the journal holds.
+    /// Enough peers have responded, and none of them has recorded more than the journal holds.
     Intact,
     LostWrites(JournalGap),
 }
 
 /// Checks whether a journal still reaches every position that this node has reported.
 ///
-/// The node queries every peer that may have recorded a position. After the deadline, responses
-/// from a majority (counting this node) are enough, so a permanently dead peer cannot block the
-/// check. A majority rarely misses a loss: a node gossips its positions soon after each ack, so
-/// several peers usually hold its last report, and all of those would have to be dead. Without a
-/// majority the check keeps waiting: no write could be acked anyway, and an operator must
-/// intervene.
+/// The check waits for every peer that may have recorded a position. After the deadline a majority
+/// is enough, counting this node, so that a dead peer cannot block the check. A majority rarely
+/// misses a loss, because gossip usually spreads a node's last position to several peers.
+///
+/// Without a majority, the check waits until an operator intervenes. No write could be acked in
+/// that state anyway.
 #[derive(Debug, Clone)]
 pub struct JournalCheck {
     local_position: JournalPosition,
@@ -281,17 +283,16 @@ impl JournalCheck {
 /// forgotten its votes and the entries that it acked.
 ///
 /// The node takes no part in Raft during the durability check. If data is missing, it first
-/// collects the terms of all other voters. Those voters include every candidate that this node
-/// voted for, and every leader that it accepted entries from. Each candidate or leader had stored
-/// its term before it contacted this node. So this node has made no promise (vote or ack) in a term
-/// above the highest collected term. The next higher term is the *safe term*.
+/// collects the terms of all other voters. The *safe term* is the highest of those terms plus one.
+/// This node cannot have voted or acked entries in the safe term or later, because a candidate or
+/// leader stores its term before it contacts other nodes.
 ///
-/// The node then accepts entries from leaders at or above the safe term, because it has made no
-/// promise in those terms. It rejects a leader below the safe term by responding with a higher
-/// term, as usual in Raft. It neither votes nor stands for election until its last entry has at
-/// least the safe term. That entry proves that the node has caught up. The leader that created the
-/// entry was elected without this node's vote, so Raft guarantees that it held all committed
-/// entries. Those precede the new entry in the log, so this node now holds them too.
+/// The node then accepts entries only from a leader at or above the safe term. It rejects an older
+/// leader by responding with a higher term, as usual in Raft.
+///
+/// The node may vote and stand for election again once its last entry has at least the safe term.
+/// That entry comes from a leader that was elected without this node's vote, and therefore held all
+/// committed entries. They precede the new entry in the log, so this node now holds them too.
 ///
 /// In a group of three voters, the other two must elect that leader. If one of them is permanently
 /// dead, an operator must intervene.

@@ -32,12 +32,11 @@ mod tests;
 pub const RECHECK_DELAY_MS: u64 = 2_000;
 /// How long the other owner may take for one response.
 pub const RESPONSE_TIMEOUT_MS: u64 = 2_000;
-/// The pause between two samples. A sample is the difference between the owners' Merkle leaves at
-/// one moment.
+/// The pause between the first two samples. A sample is the difference between the owners' Merkle
+/// leaves at one moment.
 pub const SAMPLE_INTERVAL_MS: u64 = 1_000;
-/// The leaves are sampled again after this many pages of fingerprints. The search stops early if
-/// the difference has disappeared, for example through hinted handoff (the delivery of writes that
-/// an owner missed).
+/// The leaves are sampled again after this many pages of fingerprints, so that the search ends
+/// early if the difference has disappeared, for example through hinted handoff.
 const PAGES_PER_SAMPLE: u32 = 4;
 /// Once this many differing keys are held in memory, they are repaired before the search continues.
 pub const DIFFERING_KEYS_MAX: usize = 2_000;
@@ -68,10 +67,9 @@ pub struct MerkleRoot {
 pub enum CompareMode {
     /// All differing leaves, because no writes are in flight.
     Settled,
-    /// The leaves whose delta (one owner's hash minus the other's) is the same in two samples. This
-    /// mode is for partitions with recent writes. A leaf's hash is the sum of its keys' hashes, so
-    /// a write that reaches both owners does not change the delta. A lost write thus shows as a
-    /// constant delta.
+    /// The leaves whose delta (one owner's hash minus the other's) is the same in two samples. Used
+    /// for partitions with recent writes. A leaf's hash is the sum of its keys' hashes, so a lost
+    /// write leaves a constant delta, even while other writes reach both owners.
     Busy,
     /// The leaves that differ in both samples, by any delta. This mode finds a lost write even if
     /// another key in the same leaf always has a write in flight. `Busy` misses such a lost write,
@@ -141,7 +139,7 @@ enum ComparePhase {
 /// The totals of a completed comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CompareTotals {
-    /// The number of keys that still differed at the recheck.
+    /// The number of keys that the recheck selected for repair.
     pub differing_key_count: usize,
     /// The number of fetched objects that changed the local copy.
     pub fetched_count: usize,
@@ -326,8 +324,8 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         }
 
         // Skip a key that changed during the pause, because a write may be in flight. In `Settled`
-        // mode, however, repair the key if it still differs. That mode means no recent writes, so
-        // the usual cause of the change is that a third replica repaired one of the two owners.
+        // mode, skip it only if it no longer differs. Without recent writes, a change is usually a
+        // repair by a third owner.
         let is_settled = self.mode == CompareMode::Settled;
         self.differing_keys.retain(|key, pair| {
             let Some(current) = fingerprints.get(key) else {
@@ -443,7 +441,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         }
     }
 
-    /// The keys found to differ so far, in order.
+    /// The differing keys that await their recheck or repair, in order.
     pub fn differing_keys(&self) -> impl Iterator<Item = (&K, &FingerprintPair)> {
         self.differing_keys.iter()
     }

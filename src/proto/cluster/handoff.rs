@@ -1,6 +1,6 @@
 //! Ownership handoff copies a partition from its old owners (the sources) to a new owner. The state
-//! machine [`Pull`] decides what to request from which source. It runs until enough sources are
-//! merged. The `ring` module defines how many are enough. The caller does all I/O and the rate
+//! machine [`Pull`] decides what to request from which source. Its caller stops it once enough
+//! sources are merged, as defined by the `ring` module. The caller also does all I/O and the rate
 //! limiting.
 //!
 //! If this node has no data of the partition, the first source sends all its objects. Once this
@@ -95,9 +95,8 @@ pub struct Pull<K> {
     /// Whether this node already has data of the partition. If so, the pull requests digests first.
     has_local_data: bool,
     /// For each source, the key up to which its data is durable here. A failed copy resumes after
-    /// that key. Resuming misses no new write to an earlier key. The source switched to this epoch
-    /// before it sent its first page, and in this epoch every write is also sent directly to this
-    /// node.
+    /// that key. That misses no new write to an earlier key, because a source sends pages only
+    /// after it has switched to this epoch, in which every write also goes directly to this node.
     cursors: BTreeMap<NodeId, K>,
     /// The index of the next source to try, modulo the number of sources.
     next_source_index: usize,
@@ -136,8 +135,8 @@ impl<K: Clone> Pull<K> {
         }
     }
 
-    /// Returns how much of the partition this node holds. If this pull ends early, pass the result
-    /// to `Pull::new` for the next pull.
+    /// Returns the `local_copy` for the next `Pull::new`, in case this pull ends early. It is never
+    /// `Complete`.
     pub fn local_copy(&self) -> LocalCopy {
         if self.has_local_data {
             LocalCopy::Partial

@@ -2,8 +2,9 @@
 //! trust and a one-time secret. It is one line of text, so an operator can copy or mail it.
 //!
 //! ```text
-//! ringfort-join-<base64url of: version (1) ‖ length of the body (2, LE) ‖ body ‖ CRC32C of all before (4, LE)>
-//! body (postcard): SHA-256 of the CA's certificate (32), secret (32), expiry in wall milliseconds, addresses
+//! token   = "ringfort-join-" ‖ base64url(payload ‖ CRC32C of the payload (4 bytes, LE))
+//! payload = version (1 byte) ‖ length of the body (2 bytes, LE) ‖ body
+//! body    = `TokenBody`, encoded with postcard
 //! ```
 //!
 //! The length field distinguishes a truncated token from an altered token. The cluster enforces the

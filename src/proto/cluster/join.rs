@@ -1,6 +1,6 @@
 //! Defines the request with which a new machine joins the cluster, and the response. The machine
-//! sends the request over TLS. Before that, the contacted node must prove that its certificate
-//! comes from the certificate authority named in the join token.
+//! sends the request over TLS, and only to a node whose certificate comes from the certificate
+//! authority named in the join token.
 
 use serde::{Deserialize, Serialize};
 

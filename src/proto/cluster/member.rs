@@ -1,10 +1,12 @@
-//! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. This module
-//! adds goodbyes (notices of an orderly exit) and a local health score, which measures how much
-//! this node's event loop lags. Every message carries the sender's gossip record, which holds its
-//! status report and any goodbye. From these records and SWIM's state, the module derives the
-//! *view*: each peer's state as this node sees it. The detector neither admits members nor assigns
-//! data to them. Members come from the cluster's Raft-replicated state through
+//! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. It does not
+//! decide which nodes are members: those come from the cluster's Raft-replicated state, through
 //! [`Membership::add_peer`].
+//!
+//! This module adds two things to SWIM. A *goodbye* announces a graceful shutdown. The local
+//! *health score* measures how much this node's event loop lags.
+//!
+//! Every message carries the sender's gossip record, which holds its status report and any goodbye.
+//! These records and SWIM's state determine the *view*: each peer's state as this node sees it.
 //!
 //! Invariants:
 //! - A message is handled only after its cluster and sender are checked.
@@ -289,9 +291,8 @@ impl Membership {
         }
 
         let mut result = Ok(());
-        // SWIM packets are dropped in two cases. First, this node has sent its goodbye, and must
-        // not rejoin the protocol. Second, the sender's release is too old. That peer then gets no
-        // replies, and sees this node as down.
+        // After its goodbye, this node drops SWIM packets so that it does not rejoin. It also drops
+        // those of a peer whose release is too old, so that the peer sees this node as down.
         let is_unsupported = self
             .last_report_of(from)
             .is_some_and(StatusReport::is_unsupported);
@@ -352,10 +353,9 @@ impl Membership {
         }
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
-            // There is nothing to gossip, so pause this timer. It may displace another timer from
-            // `paused_gossip`, because `foca` starts a new gossip timer when it reconnects. The
-            // displaced timer may be the valid one, and only `foca` can tell. So let `foca` handle
-            // the displaced timer.
+            // There is nothing to gossip, so pause this timer. Another one may already be paused,
+            // because `foca` starts a new gossip timer when it reconnects. Only `foca` knows which
+            // of the two is still valid, so hand the other one back to it.
             if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
                 let _ignored: Result<_, _> = self
                     .swim
@@ -406,9 +406,8 @@ impl Membership {
     }
 
     /// Returns the highest known incarnation number of `node`, if the node's last message carried a
-    /// lower number. Such a node must restart with a higher number, because its messages are
-    /// ignored. The known numbers come from `foca`, from the node's gossip record, and from
-    /// `stored_incarnation`.
+    /// lower one. Such a node's messages are ignored until it restarts with a higher number.
+    /// `stored_incarnation` is the highest number that the caller has on record for the node.
     pub fn higher_incarnation_of(
         &self,
         node: NodeId,
@@ -466,8 +465,8 @@ impl Membership {
         self.clock_read_at_ms = self.clock_read_at_ms.max(now_ms);
     }
 
-    /// Starts an orderly exit. This node keeps sending goodbyes through [`Self::poll_effect`], and
-    /// ignores all further SWIM packets.
+    /// Starts a graceful shutdown. This node keeps sending goodbyes through [`Self::poll_effect`],
+    /// and ignores all further SWIM packets.
     pub fn leave(&mut self, goodbye: Goodbye, now_ms: u64) {
         if self.local_record.goodbye.is_some() {
             return;
@@ -596,11 +595,11 @@ impl Membership {
         }
     }
 
-    /// Ends suspicions whose timer was lost. When this node is declared down, `foca` rejoins under
-    /// a new identity and drops its suspicion timers. A suspect that never learned of the suspicion
-    /// does not refute it, and would stay suspect for ever. So mark a suspect alive if it has sent
-    /// a message since the suspicion's deadline. A silent suspect is probed again later, and
-    /// suspected anew.
+    /// Marks a suspect as alive if its suspicion is overdue and it has sent a message since the
+    /// deadline. A silent suspect is left to the next probe.
+    ///
+    /// Without this, a peer that never learned of the suspicion could stay suspect for ever,
+    /// because `foca` drops its suspicion timers when this node is declared down and rejoins.
     fn clear_overdue_suspicions(&mut self, now_ms: u64) {
         let suspicion_timeout_ms = millis(SUSPICION_TIMEOUT * (1 + u32::from(self.health_score)));
         let is_overdue_but_alive = |peer: &Peer| {

@@ -159,7 +159,7 @@ impl Difference {
         self.0.is_empty()
     }
 
-    /// Retains only the leaves whose difference is exactly the same as in `earlier`.
+    /// Retains only the leaves whose delta is the same as in `earlier`.
     pub fn retain_unchanged(&mut self, earlier: &Self) {
         self.0
             .retain(|leaf, delta| earlier.0.get(leaf) == Some(delta));

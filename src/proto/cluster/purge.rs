@@ -18,9 +18,9 @@
 //! The floor does not block the repair of old values that are still live. A repair reads the value
 //! anew, so the copy carries the sender's current floor, however long ago the value was written.
 //!
-//! A node agrees to a purge only if the proposed floor is above its own. It also adopts any higher
-//! floor that it sees in a message. So a node refuses a purge if the new floor reaches it through
-//! another member before the purge's request does. A refused purge removes nothing.
+//! A node adopts any higher floor that it sees in a message, and agrees to a purge only if the
+//! proposed floor is above its own. So a purge is refused if its floor reaches a node in another
+//! message before the request for agreement does. A refused purge removes nothing.
 //!
 //! A purge runs only while the partition's owners are not changing, and only in the partition's
 //! current epoch (ownership version). A new owner need not inherit a floor, because copies read in
@@ -97,9 +97,9 @@ impl PurgeEligibility {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgeFloor {
     current: u64,
-    /// The minimum floor for an incoming copy of a key that this node holds. For other keys, the
-    /// minimum is `current`. Agreeing to a purge raises only `current`. `enforced` catches up when
-    /// the purge first removes a tombstone on this node. See `refuses` for the reason.
+    /// The minimum floor for an incoming copy of a key that this node holds. It lags behind
+    /// `current` from the agreement to a purge until that purge first removes a tombstone on this
+    /// node. See `refuses` for the reason.
     enforced: u64,
 }
 
@@ -116,8 +116,8 @@ impl PurgeFloor {
         self.current
     }
 
-    /// Adopts a floor and applies it to all keys at once, because the purge that proposed the floor
-    /// may already have removed tombstones. Returns whether the floor rose.
+    /// Adopts `new_floor` if it is higher. It then applies to all keys at once, because the purge
+    /// that proposed it may already have removed tombstones. Returns whether the floor rose.
     pub fn raise(&mut self, new_floor: u64) -> bool {
         let is_higher = self.agree_to(new_floor);
         if is_higher {
@@ -144,9 +144,9 @@ impl PurgeFloor {
     /// There is one exception. Until the purge first removes a tombstone on this node, the node
     /// still accepts a copy that carries the previous floor, provided that the node holds the key.
     /// - The exception is safe, because the local object still records any deletion.
-    /// - The exception is necessary. A refused sender would adopt the new floor, and would then
-    ///   refuse the purge, whose floor is no longer above its own. One frequently written key could
-    ///   thus block every purge of its partition.
+    /// - Without the exception, one frequently written key could block every purge of its
+    ///   partition. A refused sender would adopt the new floor early, and so would refuse to agree
+    ///   to the purge.
     /// - The exception must end at the first removal, because an object that is recreated after its
     ///   removal has no record of the deletion.
     pub fn refuses(self, floor_at_read: u64, holds_key: bool) -> bool {
@@ -186,10 +186,12 @@ pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> 
 }
 
 /// Whether a Paxos proposal may still be running on `cell`, the Paxos state of a strongly
-/// consistent key. During the key's first write, the cell has no value and looks like a tombstone,
-/// but it must not be purged. The reason is that all keys without a cell share one Paxos promise:
-/// the highest timestamp of any cell purged from the partition. Purging this cell would raise that
-/// promise, and so hide the outcome of every first write running in the partition.
+/// consistent key. Such a cell must not be purged, although it looks like a tombstone during the
+/// key's first write.
+///
+/// The highest timestamp purged from a partition acts as the Paxos promise of all keys that have no
+/// cell. If it rose to a recent time, the first writes running in the partition could no longer
+/// tell whether they took effect.
 pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()

@@ -141,9 +141,8 @@ impl PartitionSummary {
     }
 
     /// If [`TREES_MAX`] buckets already store Merkle leaves, drops the leaves of the smallest one.
-    /// A bucket without leaves must be scanned in full to find the keys that differ between
-    /// replicas. That scan is cheapest for the smallest bucket. If that bucket later grows, the
-    /// daily disk scan (scrub) rebuilds its leaves.
+    /// The smallest is chosen because comparing replicas of a bucket without leaves takes a full
+    /// scan. If the bucket later grows, the daily scrub rebuilds its leaves.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|entry| entry.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self

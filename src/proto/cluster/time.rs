@@ -9,10 +9,11 @@ use crate::mutant::Mutant;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// The largest difference at which clocks still agree. It is large enough to tolerate clocks
-/// without NTP, which drift apart by minutes a year. It is small enough to detect a wrong time
-/// zone, which is off by at least 30 minutes. With fewer than three nodes, or if some node's clock
-/// is unknown, the stricter `CLOCK_SKEW_MAX` applies instead.
+/// The largest difference at which clocks still agree, if there are at least three nodes and all
+/// their clocks are known. Otherwise the stricter `CLOCK_SKEW_MAX` applies.
+///
+/// This limit tolerates clocks without NTP, which drift apart by minutes a year. It still detects a
+/// wrong time zone, which is off by at least 30 minutes.
 const DRIFT_MS_MAX: u64 = 25 * 60_000;
 /// The longest expected delay of a gossiped clock report. A node uses its local clock as the
 /// cluster's time if that clock is at most this far from the median.
@@ -63,8 +64,8 @@ impl ClockReportFilter {
             return reported_ms.max(expected_ms.saturating_sub(ESTIMATE_DECREASE_MS_MAX));
         }
 
-        // Reports arrive in order, so a delay cannot make a report lower than the previous report.
-        // The peer's clock must have stepped back.
+        // The caller passes reports in the order in which they were sent. So a report below the
+        // previous one means that the peer's clock has stepped back.
         if reported_ms < previous_report_ms {
             return reported_ms;
         }
@@ -114,7 +115,8 @@ impl ClusterTime {
     /// a quorum can reappear later. Only its older timestamp keeps it from replacing newer writes.
     ///
     /// If the time is disputed, returns the latest clock. That clock is the most likely to be
-    /// right, because a wrong clock has usually been reset by a power cut and is behind.
+    /// right, because a wrong clock has usually been reset by a power cut and is behind. If too few
+    /// clocks are known, returns `local_ms`.
     pub fn version_timestamp_ms(local_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> u64 {
         if Mutant::StampByTheOwnClock.is_on() {
             return local_ms;

@@ -157,14 +157,13 @@ impl State {
             .get(&self.sections.app.active_version()?.package)
     }
 
-    /// Refuses to remove a bucket that the app declares.
+    /// Refuses to remove a bucket that the app declares, unless a restore has closed it to clients.
     pub fn check_not_declared_by_app(
         &self,
         declared_buckets: &DeclaredBuckets,
         bucket: &str,
     ) -> Result<(), Refused> {
-        // A bucket that a restore has closed to clients may be removed. This exception is needed
-        // because a retried restore empties the bucket by removing it.
+        // A retried restore must be able to empty a closed bucket, and does so by removing it.
         if !declared_buckets.all.contains(bucket)
             || !self.buckets.contains_key(bucket)
             || self.is_closed_by_restore(bucket)
@@ -311,9 +310,8 @@ impl State {
             return Err(Reason::Full.because(format!("an app has at most {SECRETS_MAX} secrets")));
         }
 
-        // Report a change even if the value is the same. `Unchanged` would add no audit entry. A
-        // caller could then set a guess as the secret, and learn from the missing entry that the
-        // guess was right.
+        // Report a change even if the value is the same. Otherwise a caller could set a guess as
+        // the secret, and learn from the missing audit entry that the guess was right.
         match secrets.insert(name, value) {
             Some(_) => Ok(Applied::Changed),
             None => Ok(Applied::Created),
@@ -369,9 +367,9 @@ impl State {
         Applied::Created
     }
 
-    /// Returns the internal archive bucket for the app objects in `objects_bucket`. An object
-    /// records the idempotency key of each call that it receives, and moves its older keys to the
-    /// archive. Returns `None` until an object first needs the archive.
+    /// Returns the internal bucket to which the app objects in `objects_bucket` move the
+    /// idempotency keys of their older calls. Returns `None` until an object first needs that
+    /// bucket.
     pub fn archives_bucket_of(&self, objects_bucket: BucketId) -> Option<&Bucket> {
         self.buckets.get(&archives_bucket(objects_bucket))
     }

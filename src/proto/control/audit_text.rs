@@ -122,9 +122,9 @@ impl Command {
         !matches!(self, Self::Cluster(ClusterChange::ReportProgress { .. }))
     }
 
-    /// Whether the command belongs in the access audit log, because it changes who has access or
-    /// with which rights. Users' actions on their own accounts, such as sign-ins, are excluded.
-    /// They are frequent, and would evict the important entries.
+    /// Whether the command belongs in the access audit log, because it can change who has access or
+    /// with which rights. Users' actions on their own accounts, such as sign-ins, are excluded,
+    /// because they are frequent enough to evict the important entries.
     pub fn concerns_access(&self) -> bool {
         match self {
             Self::AddToken(_)

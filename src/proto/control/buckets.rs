@@ -49,8 +49,8 @@ impl State {
             .filter(|(name, _)| !key::is_internal_bucket(name))
     }
 
-    /// Returns the name of the user bucket that the internal bucket `name` belongs to. An internal
-    /// bucket's name ends with its user bucket's id.
+    /// Returns the name of the user bucket whose id ends the name of the internal bucket `name`.
+    /// Returns `None` if `name` is not internal, or belongs to no user bucket.
     pub fn parent_bucket_name(&self, name: &str) -> Option<&String> {
         if !key::is_internal_bucket(name) {
             return None;
@@ -332,10 +332,9 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // Older releases lack the next two checks, but still reach the same result. Those releases
-        // run only below format level 4 (the data formats of release 0.6.0). Below that level both
-        // checks always pass, because the state records neither in-place restores nor the buckets
-        // that the deployed app declares.
+        // Releases before 0.6.0 lack the next two checks, but cannot diverge from this one. They
+        // run only below format level 4, where both checks always pass: the state then records
+        // neither in-place restores nor the buckets that the app declares.
         self.check_not_being_replaced(&name)?;
         if let Some(declared_buckets) = self.declared_app_buckets() {
             self.check_not_declared_by_app(declared_buckets, &name)?;

@@ -1,7 +1,10 @@
-//! The backup chains that are being extended. A *chain* is a full backup, its *base*, followed by
-//! increments (ADR 58). The control state holds each chain's cursor, for two reasons. All nodes
-//! must retain the tombstones that a chain has not saved yet. And any node can continue a chain in
-//! S3 when its writer fails.
+//! Tracks the backup chains that are being extended. A *chain* is a full backup, its *base*,
+//! followed by incremental backups, its *increments* (ADR 58). Its *cursor* records how far each
+//! node's changes are saved, and its *writer* is the node that extends it.
+//!
+//! The cursors are in the Raft-replicated control state for two reasons. Every node must retain the
+//! tombstones that a chain has not saved yet. And any node can take over a chain in S3 when its
+//! writer fails.
 
 pub mod history;
 
@@ -18,18 +21,21 @@ use history::Damage;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::time::millis;
 
-/// A chain that makes no progress for this long is ended, so that purges resume.
+/// A chain is ended if its base takes this long, or its next increment is this long overdue. The
+/// tombstones retained for it can then be purged.
 const STALL_MAX: Duration = Duration::from_hours(24);
-/// The same limit while a disk is short of space, or while the writer of a base is down.
+/// Replaces `STALL_MAX` while this node's disk is short of space, or while the writer of an
+/// unfinished base is down.
 const SHORT_STALL_MAX: Duration = Duration::from_mins(10);
-/// How long a chain in a directory waits for its writer, beyond the interval of increments. A
-/// restart takes less time, so it causes no new base.
+/// If the writer of a chain in a directory is down or failing, a new base is started once an
+/// increment is overdue by this much. That is long enough for the writer to restart.
 const WRITER_GRACE: Duration = Duration::from_mins(2);
-/// A chain waits for a clock that was set back by at most this much.
+/// The writer ends a chain whose `current_at_ms` is more than this far in the future, as after the
+/// clock was set back.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(5);
 /// Increments up to this total size never cause a new base.
 const INCREMENT_BYTES_FREE: u64 = 64 << 20;
-/// More increments than this cause a new base, because a restore requests each file.
+/// This many increments cause a new base, because a restore needs one request per increment.
 const INCREMENTS_MAX: u64 = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -41,7 +47,8 @@ pub enum Destination {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chains {
-    /// The chains by their random ids. Each destination has at most one chain with a tip.
+    /// The chains by their random ids. Each destination has at most one chain whose base is
+    /// complete.
     pub by_id: BTreeMap<u64, Chain>,
     /// The number of times that an increment was requested ahead of schedule.
     pub request_count: u64,
@@ -55,9 +62,11 @@ pub struct Chain {
     /// The number of times that the chain has advanced.
     pub revision: u64,
     pub cursor: Cursor,
-    /// The chain has every change up to this time. It also advances while nothing changes.
+    /// The time up to which the chain has saved every change. This time advances even while no data
+    /// changes.
     pub current_at_ms: u64,
-    /// The [`Chains::request_count`] before the chain's newest snapshot.
+    /// The value of [`Chains::request_count`] just before the chain's newest snapshot was taken. If
+    /// the count is now higher, an increment is due at once.
     pub served_requests: u64,
     /// `None` while the base is being written.
     pub tip: Option<Tip>,
@@ -73,17 +82,19 @@ pub struct Tip {
     pub increment_count: u64,
     /// The snapshot time of the newest file.
     pub newest_ms: u64,
-    /// The buckets that the chain holds. An increment saves any other bucket whole.
+    /// The buckets that the chain holds. The next increment saves all keys of a bucket that is not
+    /// in this set.
     pub buckets: BTreeSet<BucketId>,
     /// A hash of the saved users, tokens, bucket definitions and the like.
     pub definitions_digest: u64,
-    /// A hash of the location, the encryption keys and the omitted buckets.
+    /// A hash of the backup settings: the location, the encryption keys and the excluded buckets.
     pub settings_digest: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainCommand {
-    /// Registers a chain before the snapshot of its base. It inherits another chain's cursor.
+    /// Registers a chain, before the snapshot for its base is taken. The chain starts with the
+    /// cursor of the most up-to-date existing chain, preferring one whose base is complete.
     Begin {
         id: u64,
         destination: Destination,
@@ -93,7 +104,8 @@ pub enum ChainCommand {
     /// Replaces a chain with its next revision. The first revision completes the base, and ends the
     /// previous chain of the same destination.
     Advance { id: u64, chain: Box<Chain> },
-    /// Ends a chain. With a `revision`, it ends only if it has not advanced since. Its files stay.
+    /// Ends a chain, without deleting its files. If `revision` is set, the command applies only
+    /// while the chain is still at that revision.
     End { id: u64, revision: Option<u64> },
     /// Makes the next increment of each chain due at once.
     RequestIncrement,
@@ -119,7 +131,7 @@ pub struct Conditions {
     pub settings_digest: Option<u64>,
     pub interval: Duration,
     pub request_count: u64,
-    /// This node's position among the members.
+    /// This node's index in the member list. It staggers the nodes' attempts to take over a chain.
     pub rank: u64,
     pub is_writer_up: bool,
     /// Whether the writer reports that its backups fail.
@@ -161,7 +173,8 @@ impl Chain {
             };
         };
 
-        // The times of a chain's files must rise, so a chain cannot outlive a wrong clock.
+        // Each file must be dated later than the previous one, so a chain that is dated in the
+        // future cannot be extended.
         let is_dated_ahead = self.current_at_ms > conditions.now_ms + millis(CLOCK_TOLERANCE);
         let has_same_settings = conditions.settings_digest == Some(tip.settings_digest);
         if is_stalled_for(STALL_MAX + conditions.interval)
@@ -188,8 +201,8 @@ impl Chain {
     }
 
     /// Whether this node should replace the chain with a new base ahead of schedule. It should if
-    /// the increments outweigh the base, which would make a restore slow, or if the writer can no
-    /// longer extend a chain in its directory.
+    /// the increments are large or numerous enough to slow a restore. It also should if the chain
+    /// is in the directory of a writer that has stopped extending it.
     pub fn needs_new_base(&self, conditions: &Conditions) -> bool {
         let is_too_long = self.tip.as_ref().is_some_and(Tip::is_too_long);
         match self.destination {
@@ -203,7 +216,8 @@ impl Chain {
 }
 
 impl Tip {
-    /// Whether the increments outweigh the base, or are too many.
+    /// Whether the increments are too many, or together exceed both the base and
+    /// `INCREMENT_BYTES_FREE`.
     pub fn is_too_long(&self) -> bool {
         self.increment_bytes > self.base_bytes.max(INCREMENT_BYTES_FREE)
             || self.increment_count >= INCREMENTS_MAX
@@ -223,7 +237,7 @@ impl Chains {
         chains.filter(move |(_, chain)| chain.destination == destination)
     }
 
-    /// The chain of a destination that takes increments, with its id and tip.
+    /// Returns the destination's chain whose base is complete, with its id and tip.
     pub fn active(&self, destination: Destination) -> Option<(u64, &Chain, &Tip)> {
         self.of(destination)
             .find_map(|(id, chain)| Some((id, chain, chain.tip.as_ref()?)))

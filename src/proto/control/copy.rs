@@ -36,11 +36,11 @@ impl State {
 
     /// Whether a scheduled task must wait until this copy is promoted.
     ///
-    /// The cluster itself runs a task that has a `call_target`, so such a task must wait. That
-    /// applies even if the target is the deployed app's own code, which might write data and then
-    /// call a server. The call would fail each time and use up the task's attempts. A task without
-    /// a `call_target` need not wait, because it runs only if an external worker connects and
-    /// claims it.
+    /// A task with a `call_target` waits, because the cluster itself would make the call. This
+    /// includes a call to the deployed app, whose code might write data, then fail to reach a
+    /// server, and so use up the task's attempts.
+    ///
+    /// Other tasks need not wait, because they run only when an external worker claims them.
     pub fn task_awaits_promotion(&self, definition: &Definition) -> bool {
         self.is_restored_copy() && definition.call_target.is_some()
     }

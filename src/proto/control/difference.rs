@@ -161,8 +161,8 @@ fn source_old_and_new(
         }
     );
 
-    // The audit log omits a URL's query string, which may hold a secret. If only the query has
-    // changed, add a note so that the change still appears.
+    // The audit log omits a URL's query string, which may hold a secret. If that is the only part
+    // of the URL that has changed, add a note so that the change still appears.
     let has_only_query_changed = old_source.definition.location != put.definition.location
         && old_source.definition.location_without_query()
             == put.definition.location_without_query();

@@ -1,6 +1,6 @@
-//! Applies the commands that change documents. A document is a versioned piece of configuration.
-//! Each version takes effect at a given time. This module also creates the internal bucket that
-//! stores the bodies of old versions.
+//! Applies the commands that change documents, and creates the internal bucket for the bodies of
+//! their old versions. A document is a piece of configuration whose versions each take effect at a
+//! given time.
 
 use super::State;
 use crate::applied::Applied;

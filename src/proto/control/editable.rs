@@ -58,8 +58,8 @@ impl State {
         self.hmac_of_digest(kind, name, self.identity_digest(kind, name))
     }
 
-    /// Hashes everything that an operator sets on a resource, but no runtime state such as a task's
-    /// runs. `None` if there is no such resource.
+    /// Hashes a resource's definition, secrets and identity. Leaves out a user's password, and
+    /// runtime state such as a task's runs. Returns `None` if there is no such resource.
     pub(super) fn definition_digest(&self, kind: Editable, name: &str) -> Option<u64> {
         let sections = &self.sections;
 

@@ -51,8 +51,8 @@ pub struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// Starts the timer. For the first lease period, the node acts as if it had a leader. The node
-    /// may have just restarted, and its earlier promise not to vote may still be in force.
+    /// Starts the timer as if a leader had just sent a message, because a promise not to vote that
+    /// the node made before a restart may still be in force.
     pub fn new(local_id: NodeId, lease_ms: u64, now_ms: u64, random: u64) -> Self {
         let timeout_ms = lease_ms + random % lease_ms.max(1);
         let last_leader_contact_ms = Some(now_ms);
@@ -79,8 +79,8 @@ impl ElectionTimer {
         self.restart_timeout(now_ms, self.lease_ms, random);
     }
 
-    /// Shortens the timeout when the leader appears to be down. The suspicion may be wrong, so only
-    /// the random delay shrinks, never the lease period.
+    /// Caps the random delay at an eighth of a lease period, for when the leader appears to be
+    /// down. The suspicion may be wrong, so the full lease period still applies.
     pub fn suspect_leader_failure(&mut self) {
         self.timeout_ms = self.timeout_ms.min(self.lease_ms + self.lease_ms / 8);
     }

@@ -41,7 +41,7 @@ pub struct Fleet {
 /// same name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FleetGenerations {
-    /// The number of fleets that were removed.
+    /// The number of fleets that were removed since the cluster reached format level 4.
     pub removal_count: u64,
     /// Each fleet's generation, which is the value of `removal_count` when the fleet was created. A
     /// generation of 0 is not stored.
@@ -74,7 +74,7 @@ pub enum FleetCommand {
         bytes_per_hour: u64,
     },
     /// `Put` and `SetVolume` as one atomic command, so that one compare-and-set check covers both
-    /// changes. Needs format level 4 (the cluster-wide version of the data formats).
+    /// changes. Needs format level 4.
     PutWithVolume {
         name: String,
         definition: FleetDefinition,
@@ -90,8 +90,8 @@ pub enum DeviceRejection {
     NotYetValid,
     /// The token is restricted to certain sites (clusters), and this site is not among them.
     OtherSite,
-    /// The token's fleet has changed after the token was verified: the fleet was removed, or its
-    /// definition no longer has the token's signing key or one of the earlier access patterns.
+    /// Since the token was verified, its fleet was removed, or has lost the token's signing key or
+    /// an access pattern.
     FleetChanged,
 }
 

@@ -1,12 +1,12 @@
-//! Prevents fencing tokens and document version numbers from being issued twice after a restore
-//! from a backup, or after a recovery of the control state. Fencing tokens are issued for tasks and
-//! for registers (buckets of locks).
+//! Prevents fencing tokens (of tasks and of `register` buckets) and document version numbers from
+//! being issued twice after a restore from a backup, or a recovery of the control state.
 //!
-//! The restored or recovered state may be stale, so clients may hold higher numbers than it
-//! records. Those numbers may even belong to tasks, registers or documents that the state lacks.
-//! Therefore all new numbers start above a lower bound, the *floor*. A recovery raises the floor by
-//! a large constant. A restore derives the floor from the current Unix time, which exceeds all
-//! earlier numbers because the clock advances faster than numbers are issued.
+//! The restored or recovered state may be stale: clients may hold higher numbers than it records,
+//! even for tasks, registers or documents that it lacks. So all new numbers start above a lower
+//! bound, the *floor*:
+//! - A recovery raises the floor by a large constant.
+//! - A restore derives the floor from the current Unix time. That floor exceeds all earlier
+//!   numbers, because the clock advances faster than numbers are issued.
 
 use super::State;
 use crate::applied::Applied;

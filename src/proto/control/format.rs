@@ -80,9 +80,9 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Whether a node understands the peer messages that `level` introduced. An upgraded node
-    /// understands them before the cluster reaches `level`. Until then, the caller must not send a
-    /// message that makes the node store data in the new format.
+    /// Whether a node understands the peer messages that `level` introduced. This is true as soon
+    /// as the node is upgraded, even if the cluster is still below `level`. In that case, the
+    /// caller must not send a message that makes the node store data in the new format.
     pub fn node_understands_level(&self, node: NodeId, level: FormatLevel) -> bool {
         self.level() >= level
             || self

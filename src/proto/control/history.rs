@@ -1,10 +1,11 @@
 //! The history identifies the sequence of Raft log entries that produced a control state, so that
 //! nodes can detect that their logs have forked (docs/internals/adr/0054-histories.md).
 //!
-//! If a majority of the voters is reset to older disk contents, those voters reissue terms, indexes
-//! and ids. Raft then cannot distinguish the new entries from the lost ones. Therefore each new
-//! leader appends an entry with a random id. That entry begins a *branch*, which contains all
-//! non-blank entries (commands and membership changes) up to the next branch.
+//! A log forks if a majority of the voters is reset to older disk contents. Those voters reissue
+//! terms, indexes and ids, so Raft cannot distinguish the new entries from the lost ones.
+//!
+//! To make a fork visible, each new leader appends an entry with a random id. That entry begins a
+//! *branch*: the non-blank entries (commands and membership changes) up to the next branch.
 //!
 //! The *tip* of a log prefix identifies its last non-blank entry, by branch id and log index. Two
 //! prefixes of the same length are equal if their tips are equal.
@@ -37,7 +38,7 @@ struct Branch {
 }
 
 /// The latest branches of a log, oldest first. The history is empty until the cluster reaches
-/// format level 4 (the data formats of release 0.6.0).
+/// format level 4.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct History {
     branches: VecDeque<Branch>,
@@ -79,9 +80,11 @@ impl History {
         }
     }
 
-    /// The lowest bucket number that the two histories may have assigned to different buckets. Such
-    /// a number is *disputed*. Returns `None` if the fork point is unknown: the histories share no
-    /// branch, and at least one of them is truncated.
+    /// The lowest bucket number that the two histories may have assigned to different buckets, or
+    /// `u32::MAX` if both end in the same branch.
+    ///
+    /// Returns `None` if the fork point is unknown: the histories share no branch, and at least one
+    /// of them is truncated.
     pub fn first_disputed_bucket(&self, other: &Self) -> Option<u32> {
         let position_in_other = |branch: &Branch| {
             other
@@ -191,9 +194,10 @@ impl HistoryMark {
     /// has this value.
     const TAG: u8 = 0xff;
 
-    /// Returns the mark of the entries before `end_index`. Returns `None` if their tip is unknown,
-    /// or if they all precede the first branch. Before the first branch, peers may still run a
-    /// release that cannot parse marks.
+    /// Returns the mark of the entries before `end_index`, or `None` in two cases:
+    /// - Their tip is unknown.
+    /// - They all precede the first branch, so peers may still run a release that cannot parse
+    ///   marks.
     pub fn of(history: &History, end_index: u64) -> Option<Self> {
         let LogTip::Entry { branch, index } = history.tip(end_index) else {
             return None;
@@ -281,9 +285,9 @@ impl State {
             .collect()
     }
 
-    /// Returns the lowest bucket number that may denote a different bucket in `new_state`, or
-    /// `None` if there is no such number. Before a node replaces this state with `new_state`, it
-    /// must drop the data of all buckets from that number on.
+    /// Returns the lowest bucket number that may denote a different bucket in `new_state`. Before a
+    /// node replaces this state with `new_state`, it must drop the data of all buckets from that
+    /// number on. Returns `None` if no such number is known, or if neither state has reached it.
     ///
     /// `applied_end_index` is the index after the last entry that the node has applied.
     pub fn first_bucket_to_drop(&self, applied_end_index: u64, new_state: &Self) -> Option<u32> {

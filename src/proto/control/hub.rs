@@ -1,6 +1,5 @@
-//! Applies the commands that concern the hub. The hub is the vendor's cluster, which offers
-//! Ringfort releases and app packages to this cluster. This module also compares the offered
-//! versions with the running versions.
+//! Applies the hub commands, and compares the versions that the hub offers with the running
+//! versions. The hub is the vendor's cluster, which offers Ringfort releases and app packages.
 
 use crate::applied::Applied;
 use crate::control::State;
@@ -58,9 +57,9 @@ impl State {
 
     /// Returns the rolled-back versions, except those that an admin has since installed again.
     pub fn rolled_back_versions(&self) -> Vec<VersionId> {
-        // A rolled-back version counts as reinstalled if it is running. The exception is a Ringfort
-        // release whose rollback is still in progress: each machine runs that release until its
-        // turn to roll back.
+        // A rolled-back version counts as reinstalled if it is running, unless its rollback is
+        // still in progress. During a rollback, each machine keeps running the release until its
+        // turn comes.
         let release_being_rolled_back = self
             .upgrade
             .rollout
@@ -81,9 +80,8 @@ impl State {
             .collect()
     }
 
-    /// Returns what currently blocks the automatic installation of an offered version. Only the
-    /// control state is considered. The text completes the phrase "waits for", as in "waits for the
-    /// end of a restore".
+    /// Returns the first condition in the control state that blocks the automatic installation of
+    /// an offered version. The text completes the phrase "waits for ...".
     pub fn auto_install_blocker(&self, now_ms: u64) -> Option<&'static str> {
         let is_upgrading = self
             .upgrade

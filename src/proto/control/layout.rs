@@ -292,8 +292,8 @@ impl State {
         }
     }
 
-    /// Forces the layout's transitions to continue without `accepted_lost_nodes`. These are removed
-    /// nodes whose data loss an admin has accepted. A node stays in that set until it is in no
+    /// Forces the layout's transitions to continue without `accepted_lost_nodes`, the removed nodes
+    /// whose data loss an admin has accepted. Drops a node from that set once it is in no
     /// preference list.
     fn continue_without_lost_nodes(&mut self) {
         if self.accepted_lost_nodes.is_empty() {
@@ -311,9 +311,9 @@ impl State {
         self.invalidate_fencing_tokens(|_, _| may_have_lost_writes);
     }
 
-    /// Commits a plan that assigns the partitions to [`Self::target_candidates`]. Does nothing if
-    /// the layout already has these candidates, or if a partition in transition already serves
-    /// reads from its new owners. Those owners are fixed, so the layout would refuse the plan.
+    /// Commits a plan that assigns the partitions to [`Self::target_candidates`], unless the layout
+    /// already has these candidates. Does nothing while any partition in transition serves reads
+    /// from its new owners, because the layout would refuse to change those owners.
     fn commit_target_layout(&mut self) {
         let target_candidates = self.target_candidates();
         if target_candidates == self.layout.candidates
@@ -399,9 +399,9 @@ impl State {
         }
     }
 
-    /// Returns the nodes that the layout should assign partitions to. Normally these are all
-    /// members that are neither leaving nor removed. The exception is a cluster in which one node
-    /// owns all data. That node stays the only candidate until three members can own data.
+    /// Returns the nodes that the layout should assign partitions to. These are all `candidates`,
+    /// unless a single node owns all data and fewer than three members can own data. In that case,
+    /// returns only that node.
     pub(super) fn target_candidates(&self) -> BTreeMap<NodeId, Candidate> {
         let eligible_nodes = self.candidates(|_| true);
         let eligible_nodes: Vec<NodeId> = eligible_nodes
@@ -458,9 +458,8 @@ impl State {
 
     /// Returns the members that a plan may assign partitions to, filtered by `is_included`.
     fn candidates(&self, is_included: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Candidate> {
-        // Exclude a member that is about to replace another node. Such a member gets no share from
-        // a normal plan, because it must inherit exactly the old node's positions in the preference
-        // lists.
+        // A member that is about to replace another node gets no share from a normal plan, because
+        // it must inherit exactly that node's positions in the preference lists.
         let is_candidate = |member: &Member| member.is_staying() && member.replaces.is_none();
         let staying_members = self
             .members

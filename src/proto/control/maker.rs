@@ -1,5 +1,5 @@
-//! Revokes invites and sign-in links when their issuer loses access. There are two kinds of invite:
-//! for a new node, and for a second site (another cluster that shares data with this one).
+//! Revokes invites and sign-in links when their issuer loses access. An invite admits either a new
+//! node or a second site (another cluster that shares data with this one).
 //!
 //! A node invite or a sign-in link is valid only while its issuer remains an admin with an
 //! unchanged token or password. [`super::operations`] stores the issuer of each invite.
@@ -75,9 +75,10 @@ pub fn is_invite_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
             .is_some_and(|issuer| issuer.still_authorizes(state, now_ms))
 }
 
-/// Whether the pending invite for a second site is revoked. An invite from a token is revoked once
-/// the token is invalid. An invite from a user is revoked once the user loses access to the data.
-/// An invite whose issuer is unknown counts as revoked.
+/// Whether the pending invite for a second site is revoked. It is revoked if its issuer is:
+/// - a token that is no longer valid;
+/// - a user who no longer has access to the data;
+/// - unknown or anonymous.
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     let Some((via, name)) = &state.sections.operations.site_invite_issuer else {
         return true;

@@ -78,8 +78,8 @@ pub struct Member {
     pub join_nonce_hash: Option<[u8; 32]>,
     /// Why the member is in its current state.
     pub state_reason: String,
-    /// The old node that this member will replace. As soon as the layout allows, this member takes
-    /// the old node's position in each partition's list of owners.
+    /// The node that this member will replace. As soon as the layout allows, this member takes that
+    /// node's position in each partition's list of owners.
     pub replaces: Option<NodeId>,
     /// Set while the node is drained: it retains its data, but redirects devices to other nodes.
     pub drain: Option<Drain>,
@@ -326,8 +326,8 @@ impl State {
         non_removed_members(&self.members)
     }
 
-    /// Whether the node was removed. Returns false for an id that this state has not issued yet:
-    /// the state may be stale, and the node may have just joined.
+    /// Whether the node was removed. An id that this state has not issued yet does not count as
+    /// removed, because the state may be stale and the node may have just joined.
     pub fn was_removed(&self, node: NodeId) -> bool {
         match self.members.get(&node) {
             Some(member) => member.state == MemberState::Removed,
@@ -439,9 +439,9 @@ impl State {
             return Err(Refused::InvalidInvite);
         }
 
-        // A member may already have joined with this nonce and a different invite. If that member
-        // is still joining, this request is its retry. If it has finished joining, the request must
-        // come from a cloned machine, and is refused.
+        // A member may have been admitted with this nonce and a different invite. While that member
+        // is still joining, this request is its retry. Afterwards, the request can only come from a
+        // cloned machine.
         let member_with_nonce = self
             .current_members()
             .find(|(_, member)| member.join_nonce_hash == Some(join_nonce_hash));

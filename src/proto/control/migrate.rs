@@ -1,7 +1,8 @@
-//! Keeps the replay of old Raft logs deterministic. A log written by an older release must produce
-//! the same control state as it did on that release. Therefore each newer behaviour applies only
-//! from a certain format level (the cluster-wide version of the data formats). Release 0.3.0
-//! introduced level 1. [`crate::migrate`] lists the other compatibility code.
+//! Keeps the replay of old Raft logs deterministic: a log that an older release wrote must produce
+//! the same control state as it did on that release. So each newer behaviour applies only from a
+//! certain format level (the cluster-wide version of the data formats).
+//!
+//! [`crate::migrate`] lists the other compatibility code.
 
 use crate::control::members::Member;
 use crate::control::{Command, State};
@@ -64,9 +65,9 @@ impl State {
 
 /// Converts the state after its format level has risen from `old_level`.
 pub(super) fn after_level_raise(state: &mut State, old_level: FormatLevel) {
-    // Below level 4, the pending admin operations are derived from the audit log. From level 4 on,
-    // they are stored. Derive them one last time, so that all nodes store the same value regardless
-    // of when each node last restarted.
+    // The pending admin operations are derived from the audit log below level 4, and stored from
+    // level 4 on. Derive them one last time. Otherwise the stored value would depend on when each
+    // node last restarted.
     if old_level < FormatLevel::FOUR {
         state.derive_operations();
     }
@@ -84,9 +85,8 @@ pub(super) fn after_level_raise(state: &mut State, old_level: FormatLevel) {
         .map(|(name, bucket)| (name.clone(), bucket.definition.clone()))
         .collect();
     for (name, definition) in registers {
-        // Ignore the result. `PutBucket` can be refused while partitions move to new owners. In
-        // that case the refused-states bucket is updated by the next `ringfort bucket set` for this
-        // register.
+        // `PutBucket` can be refused while partitions move to new owners. Ignore that: the next
+        // `ringfort bucket set` for this register will update its refused-states bucket.
         let _put_result = state.apply(Command::PutBucket { name, definition });
     }
 

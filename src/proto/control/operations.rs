@@ -1,10 +1,11 @@
 //! Tracks the operations that admins have started: invites, a verified release that awaits its
 //! rollout, and the restart of a node.
 //!
-//! Each command for such an operation carries its details in an audit record. Applying the command
-//! copies the details into [`AdminOperations`], so they survive when the audit entry is evicted.
-//! Below format level 4 (the data formats of release 0.6.0), [`AdminOperations`] is not stored.
-//! Each node derives it from the audit logs.
+//! The command for such an operation carries its details in an audit record. Applying the command
+//! copies them into [`AdminOperations`], where they outlive the audit entry.
+//!
+//! [`AdminOperations`] is stored from format level 4 on. Below that level, each node derives it
+//! from the audit logs.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +23,13 @@ use ringfort_base::id::NodeId;
 /// first node is stopping.
 pub const MIN_RESTART_INTERVAL_MS: u64 = 5_000;
 
-/// The admin operations in progress. They are stored in the control state.
+/// The admin operations in progress. Part of the control state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AdminOperations {
     /// The admin who created each invite, by the invite's id.
     pub(super) invite_issuers: BTreeMap<u64, IssuingAdmin>,
-    /// Who issued the latest invite for a second site (another cluster): the authentication method,
-    /// and the name of the user or token. Cleared when that user or token is removed.
+    /// The authentication method and the name of the user or token that issued the latest invite
+    /// for a second site (another cluster). Cleared when that user or token is removed.
     pub(super) site_invite_issuer: Option<(Via, String)>,
     /// The release that an admin last verified, and the time of that verification. Cleared when an
     /// admin cancels the upgrade to that release or begins its rollout.

@@ -18,9 +18,9 @@ use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// The maximum number of JSON field names collected per bucket. A `map` bucket stores its strong
-/// (linearizable) fields in an internal bucket, which the rescue recognizes by these names. No map
-/// has this many strong fields, so a bucket with more names cannot be such an internal bucket.
+/// The maximum number of JSON field names collected per bucket. The names serve to recognize the
+/// internal bucket that stores a map's strong (linearizable) fields, and no map has this many
+/// strong fields.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {
@@ -103,9 +103,9 @@ fn infer_kind(object: &Object) -> Option<Kind> {
     }
 
     let value = strong_value(object)?;
-    // A register (a bucket of locks) stores each lock as a `RegisterRow`. User data can parse as
-    // that type merely because it has a field named `fence`. So also require the parsed row to
-    // re-encode to the same bytes.
+    // A `register` bucket stores each value as a `RegisterRow`. Any user data with a field named
+    // `fence` could parse as that type, so also require the parsed row to re-encode to the same
+    // bytes.
     let round_trips =
         |row: register::RegisterRow| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
     Some(if files::FileMetadata::decode(value).is_ok() {
@@ -120,8 +120,9 @@ fn infer_kind(object: &Object) -> Option<Kind> {
 }
 
 impl State {
-    /// Creates a definition for each stored bucket whose number is in `skipped_numbers`. The lost
-    /// log entries may have assigned those numbers. Returns the names and kinds of the new buckets.
+    /// Creates a definition for each stored bucket whose number is in `skipped_numbers`, the
+    /// numbers that the lost log entries may have assigned. Returns the names and kinds of the new
+    /// buckets.
     pub fn adopt_orphans(
         &mut self,
         stored_buckets: &StoredBuckets,
@@ -137,9 +138,9 @@ impl State {
                 continue;
             }
 
-            // A map with number n stores its strong fields in the internal bucket n + 1. If only
-            // strong fields were written, only bucket n + 1 is on disk. So a bucket that looks like
-            // strong fields implies a map with the previous number.
+            // A map with number n stores its strong fields in the internal bucket n + 1. The map
+            // itself is not on disk if only strong fields were written. So if this bucket looks
+            // like strong fields and the previous number is free, create the map there.
             let strong_fields_for =
                 |number| self.matching_strong_fields(stored_buckets.0.get(&number)?);
             let is_previous_number_free = number > self.next_bucket_id;

@@ -4,9 +4,8 @@
 //!
 //! The node that proposes a departure first checks that it is safe, for example that enough Raft
 //! voters are up. Two concurrent departures could each pass that check, yet be unsafe together. So
-//! the state counts departures, and each command carries the count that its proposer has seen. Of
-//! two concurrent commands, the second has a stale count and is refused. Its proposer must repeat
-//! the check.
+//! each command carries the `departure_count` that its proposer saw, and is refused if the count
+//! has changed. The proposer must then repeat the check.
 
 use std::collections::BTreeSet;
 
@@ -136,7 +135,7 @@ impl State {
     }
 
     /// Counts the partitions that may lose acknowledged writes if the cluster continues without the
-    /// removed nodes.
+    /// removed nodes whose data loss has not been accepted.
     fn count_partitions_at_risk(&self) -> usize {
         let is_removed = |node: &&NodeId| {
             self.members
@@ -248,7 +247,8 @@ impl State {
         }
     }
 
-    /// Marks `old` as leaving, provided that another member can own its data.
+    /// Marks `old` as leaving, provided that it differs from `new` and another member can own its
+    /// data.
     fn leave_without_successor(&mut self, old: NodeId, new: NodeId) {
         let has_other_owner = self
             .members

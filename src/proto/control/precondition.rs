@@ -119,9 +119,9 @@ impl State {
                 let user_digest = self.definition_digest(Editable::User, name);
                 digest(&(user_digest, self.groups_of(name)))
             }
-            // Hash only the fleet's volume (its hourly write limit), not its definition. An app
-            // deployment sends `Put` and then `SetVolume`, both based on the same state. `Put`
-            // changes the definition, which must not fail the precondition of `SetVolume`.
+            // Hash only the fleet's volume (its write quota). An app deployment sends `Put` and
+            // then `SetVolume`, both based on the same state. If the definition were hashed too,
+            // `Put` would invalidate the precondition of `SetVolume`.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
                 digest(&self.fleet_bytes_per_hour(name))
             }

@@ -23,8 +23,8 @@ const IDS_SKIPPED: u64 = 1000;
 /// How many bucket ids are skipped. The lost voters may have created buckets, whose data is still
 /// on disk under their ids.
 const BUCKET_IDS_SKIPPED: u32 = 1 << 16;
-/// How many sink ids are skipped. The lost voters may have created sinks, and change log entries on
-/// disk may still refer to those ids.
+/// How many feed ids are skipped. A feed is a sink's subscription to one bucket. The lost voters
+/// may have created feeds, whose ids are still in change log entries on disk.
 const SINK_IDS_SKIPPED: u32 = 1000;
 
 /// The parameters of a recovery.
@@ -43,7 +43,7 @@ pub struct Recovery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdCounters {
     pub bucket_id: u32,
-    /// Unlike the other fields, this is the last id issued, not the next.
+    /// The last id issued to a sink's feed. The other fields hold the next id to issue.
     pub last_sink_id: u32,
     /// The next node id, token id and invite id, in this order.
     pub node_token_invite_ids: [u64; 3],
@@ -59,9 +59,10 @@ impl State {
         }
     }
 
-    /// Starts the new generation. The lost voters remain owners of their partitions until a
-    /// separate command accepts the data loss. Fails and changes nothing unless the new generation
-    /// is higher than the current one.
+    /// Starts the new generation and marks the lost voters as removed. They remain owners of their
+    /// partitions until a separate command accepts the data loss.
+    ///
+    /// Fails and changes nothing unless the new generation is higher than the current one.
     pub fn recover(&mut self, recovery: Recovery) -> Result<(), Refused> {
         let Recovery {
             generation,
@@ -131,12 +132,12 @@ impl State {
             .push(author, audit_text, record, AuditOutcome::Changed);
     }
 
-    /// Advances all counters past the ids that lost log entries may have issued. Those entries may
-    /// include recoveries, which skipped ids too, so the skip is repeated for each lost recovery.
+    /// Advances all counters past the ids that lost log entries may have issued. Skips once, and
+    /// once more for each recovery among those entries.
     ///
     /// `adopted_layout_version` is the highest layout version that the node is known to have used.
-    /// Each recovery added `LAYOUT_VERSIONS_SKIPPED` to that version, so a division gives the total
-    /// number of recoveries. Those beyond `recovery_count` were lost.
+    /// Each recovery added `LAYOUT_VERSIONS_SKIPPED` to it, so it reveals how many recoveries are
+    /// missing from `recovery_count`.
     pub fn skip_lost_ids(&mut self, adopted_layout_version: u64) {
         for _ in 0..=(adopted_layout_version / LAYOUT_VERSIONS_SKIPPED)
             .saturating_sub(self.recovery_count())

@@ -1,8 +1,7 @@
 //! Validates the definitions of strongly consistent buckets, and maintains the state of registers.
 //!
-//! A register is a bucket of named locks. (The API calls a lock's name its id.) Each lock has at
-//! most one holder, a client program, which gets a fencing token. A register's floor is the lower
-//! bound for its new fencing tokens.
+//! A register is a bucket of named locks. A client program that acquires a lock gets a fencing
+//! token. The register's *floor* is the lower bound for its new fencing tokens.
 
 use super::{Bucket, State};
 use crate::applied::Applied;
@@ -39,9 +38,9 @@ pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Ref
     }
 }
 
-/// Checks that a bucket's changes can be sent to a sink (an external receiver) or a second site
-/// (another cluster). Only the kinds `Lww`, `Siblings` and `Map` pass. `Strong` is allowed for
-/// sinks but not for sites, so `put_sink` skips this check for a sink's `Strong` bucket.
+/// Checks that a bucket's changes can be sent to both a sink (an external receiver) and a second
+/// site (another cluster). A `Strong` bucket fails although a sink can send it, so `put_sink` skips
+/// this check for that kind.
 pub(super) fn check_changes_sendable(name: &str, kind: Kind) -> Result<(), Refused> {
     let explanation = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),
@@ -99,9 +98,11 @@ impl State {
         self.sections.fence_floors.by_register.insert(id, floor);
     }
 
-    /// Returns a copy of the register's refused-states bucket, updated to match the register's new
-    /// `definition`. Returns `None` if no update is needed. A change of the replica count or
-    /// quorums may start a transition in `layout`. The caller must store the copy.
+    /// Returns the register's refused-states bucket, updated to match the register's new
+    /// `definition`, for the caller to store. Returns `None` if the bucket already matches, or if
+    /// the format level predates `RedefinesRefusedStatesBucket`.
+    ///
+    /// A change of the replica count or quorums may start a transition in `layout`.
     pub(super) fn redefined_refused_states_bucket(
         &self,
         register_id: BucketId,
@@ -180,8 +181,8 @@ impl State {
         }
     }
 
-    /// Handles the loss of `node`'s disk. If that disk may have held the only copy of one of a
-    /// register's lock records, invalidates all fencing tokens of that register.
+    /// Invalidates all fencing tokens of each register for which `node`'s lost disk may have held
+    /// the only copy of a lock record.
     pub(super) fn fence_after_disk_loss(&mut self, node: NodeId) {
         self.invalidate_fencing_tokens(|state, &Bucket { replication, .. }| {
             state.layout.assignments().any(|(_, assignment)| {

@@ -1,7 +1,8 @@
-//! Restores a bucket in place. The restore fills a staging bucket, and then one command renames the
-//! staging bucket to replace the existing bucket. Until then, both buckets are closed: they refuse
-//! reads and writes. So an interruption leaves the old content intact, and no client can write data
-//! that the rename would discard.
+//! Restores a bucket in place. The restore fills a staging bucket, and then one command renames it
+//! over the existing bucket, so an interruption leaves the old content intact.
+//!
+//! Until the rename, both buckets are *closed*: they refuse reads and writes. Otherwise a client
+//! could write data that the rename would discard.
 
 use super::State;
 use super::restore::{UnfinishedRestore, marker_bucket_name};

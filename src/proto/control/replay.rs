@@ -24,18 +24,18 @@ impl LossyReplay {
         }
     }
 
-    /// Rewrites a logged command so that applying it to `state` has the effect that it originally
-    /// had. Drops the command's precondition, which is safe because the leader checked it before
-    /// logging the command. Only a command that creates a resource keeps its precondition.
+    /// Rewrites a logged command so that applying it to `state` has its original effect. Drops the
+    /// command's precondition, unless the command creates a resource. That is safe because the
+    /// leader checked the precondition before logging the command.
     pub fn adapt(&self, state: &State, mut command: Command) -> Command {
         if let Command::Audited { command, .. } = &mut command {
             **command = self.adapt(state, Command::clone(command));
         }
 
         if let Command::IfUnchanged { digest, command } = &command {
-            // Keep the precondition of a command that creates a resource. If the name is still
-            // taken, the old resource's removal was among the lost entries. The creation must then
-            // fail, or the new resource would inherit the old resource's state.
+            // A creation must fail if the name is still taken, which means that the old resource's
+            // removal was lost. Without its precondition, the new resource would inherit the old
+            // resource's state.
             let digest_if_absent = State::default().digest_of_replaced_value(command);
             let is_creation =
                 command.edited_resource().is_some() && digest_if_absent == Some(*digest);
@@ -75,9 +75,9 @@ impl LossyReplay {
     }
 }
 
-/// Returns a value of `base_version` with which an edit of `document` is accepted. The value is the
-/// highest number among the versions scheduled for the future. If none is scheduled, the value is
-/// the number of the version now in effect, or 0 if the document has no content.
+/// Returns a `base_version` with which an edit of `document` is accepted: the highest number among
+/// its future versions, or else the number of the version in force. Returns 0 if there is no future
+/// version and no content in force.
 fn base_version_number(document: &Document, now_ms: u64) -> u64 {
     let last_scheduled_number = document
         .staged_versions(now_ms)

@@ -7,10 +7,11 @@
 //! replaced; see [`super::replace`].
 //!
 //! A restore is recorded as a hidden, empty bucket (the marker), because even older releases can
-//! store and replicate a bucket. The marker's `csv_columns` list is repurposed to hold the record,
-//! as in `["2/7", "=TIME", "a", "b"]`. `2/7` means attempt number 7, run by node 2. `=TIME` is the
-//! backup's creation time, and is present only once some buckets are open. The other columns name
-//! the closed buckets.
+//! store and replicate a bucket. The marker's `csv_columns` hold the record, as in
+//! `["2/7", "=TIME", "a", "b"]`:
+//! - `2/7`: node 2 runs attempt number 7.
+//! - `=TIME`: the backup's creation time. Present only once some buckets are open.
+//! - `a`, `b`: the closed buckets.
 
 use std::collections::BTreeSet;
 
@@ -52,8 +53,8 @@ pub struct UnfinishedRestore {
     pub opened_backup_time: Option<String>,
 }
 
-/// A step of a restore. These commands need format level 4 (the data formats of release 0.6.0).
-/// They are stored in the Raft log, so variants are appended, never reordered.
+/// A step of a restore. These commands need format level 4. They are stored in the Raft log, so
+/// variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreCommand {
     /// Marks the cluster as a restored copy, which contacts no external server. See
@@ -200,10 +201,8 @@ impl UnfinishedRestore {
     pub fn open_buckets_command(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
         let mut new_record = self.clone();
         new_record.closed_buckets.retain(stays_closed);
-        // End the restore, by removing its marker, if no bucket stays closed. An in-place restore
-        // closes two buckets: the original, and a staging bucket for the new content. If only the
-        // original stays closed, the staging bucket was abandoned. End the restore then too, so
-        // that the original reopens.
+        // End the restore, by removing its marker, if no bucket stays closed. Also end it if only
+        // the replaced bucket does: its staging bucket was abandoned, so it must reopen.
         if new_record
             .closed_buckets
             .iter()

@@ -334,9 +334,10 @@ impl State {
         );
     }
 
-    /// Returns a copy of the map's internal strong-fields bucket, updated to match the map's new
-    /// `definition`. A change of the replica count or quorums may start a transition in `layout`,
-    /// during which both the old and the new values apply. The caller must store the copy.
+    /// Returns the map's internal strong-fields bucket, updated to match the map's new
+    /// `definition`, for the caller to store. Returns `None` if the map has no strong fields.
+    ///
+    /// A change of the replica count or quorums may start a transition in `layout`.
     pub(super) fn redefined_strong_fields_bucket(
         &self,
         map_id: BucketId,

@@ -28,9 +28,8 @@ pub type Settings = BTreeMap<String, Secret>;
 /// The new value of each changed setting; `None` removes the setting.
 pub type SettingChanges = BTreeMap<String, Option<Secret>>;
 
-/// Whether the stored mail password must be dropped, so that it is never sent to another relay.
-/// That is the case if `changes` replaces or removes the mail relay but does not mention the
-/// password.
+/// Whether the stored mail password must be dropped, because `changes` replaces or removes the mail
+/// relay but does not mention the password.
 pub fn drops_mail_password(settings: &Settings, changes: &SettingChanges) -> bool {
     let is_relay_changed = changes
         .get(MAIL_SERVER)

@@ -75,12 +75,12 @@ pub fn may_revoke_rights(old: &Settings, new: &Settings) -> bool {
             .any(|key| old.get(*key) != new.get(*key))
 }
 
-/// Returns the OIDC settings that determine this user's scopes, joined into one string. Returns an
-/// empty string for a non-OIDC user, or below format level 4 (the data formats of release 0.6.0).
+/// Returns the OIDC settings that determine this user's scopes, joined into one string. The string
+/// is empty for a non-OIDC user, and below format level 4.
 ///
-/// When this string changes, the sign-in links and invites that the user has issued become invalid.
-/// Checking the user's stored scopes would not be enough: they are refreshed only at sign-in, so
-/// they can outlast a revoked grant.
+/// A change of this string invalidates the sign-in links and invites that the user has issued. The
+/// user's stored scopes cannot serve that purpose: they are refreshed only at sign-in, so they can
+/// outlast a revoked grant.
 pub fn oidc_settings_snapshot(state: &State, user: &User) -> String {
     if !user.is_oidc_user() || state.level() < FormatLevel::FOUR {
         return String::new();
@@ -105,9 +105,10 @@ pub fn granted_scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> 
     Scope::ALL.into_iter().filter(is_granted).collect()
 }
 
-/// Selects which of a user's `groups` the deployed app may see. Only groups that appear in a grant
-/// are returned, because the result is stored and a user may have hundreds of groups. Returns no
-/// groups at all if no grant allows access to the app's web pages.
+/// Returns the user's `groups` that the deployed app may see: those that appear in a grant. The
+/// others are dropped because the result is stored, and a user may have hundreds of groups.
+///
+/// The result is empty if no grant allows access to the app's web pages.
 pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
     let grants_page_access = grants.iter().any(|(_, scope)| scope.is_for_pages());
     grants
@@ -127,9 +128,9 @@ pub fn parse_groups(claims: &Value, claim_name: &str) -> Option<BTreeSet<String>
             .try_fold(claims, |inner, name| inner.get(name))
     })?;
 
-    // The provider Zitadel sends roles as object keys. Each value is an object that lists the
-    // organisations granting the role. If a role has any other value, such as `false`, the whole
-    // claim is unsupported.
+    // The provider Zitadel sends an object that maps each role to an object of the organisations
+    // that grant it. Any other value for a role, such as `false`, makes the whole claim
+    // unsupported.
     if let Some(roles) = claim_value.as_object() {
         return roles
             .iter()
@@ -213,8 +214,8 @@ pub fn is_user_editable_claim(claim: &str) -> bool {
     .contains(&claim)
 }
 
-/// Returns the hash that identifies a person. It is stored in place of a password hash. It covers
-/// only the issuer and the subject, because people can often edit their other claims (OpenID
+/// Returns the hash that identifies an OIDC user, and is stored in place of a password hash. It
+/// covers only the issuer and the subject, because people can often edit their other claims (OpenID
 /// Connect Core, 5.7).
 pub fn identity_hash(issuer: &str, subject: &str) -> String {
     format!(
@@ -228,8 +229,8 @@ pub fn identity_hash(issuer: &str, subject: &str) -> String {
 }
 
 impl User {
-    /// Returns the id by which the deployed app identifies this user. The id survives a restore,
-    /// and a later user of the same name gets a different id.
+    /// Returns the id by which the deployed app identifies this user. The id survives a restore. A
+    /// later user of the same name gets a different id, unless both have the same OIDC identity.
     pub fn id(&self, name: &str) -> String {
         let hash = if self.is_oidc_user() {
             checksum::sha256(&[self.password_hash.as_bytes()])
@@ -249,7 +250,8 @@ impl User {
 }
 
 /// Returns the name of the existing user with this `identity_hash`. If there is no such user,
-/// derives an unused name from `preferred_name`.
+/// derives an unused name from `preferred_name`. Returns `None` if that name is taken even with a
+/// suffix from the hash.
 pub fn resolve_user_name(
     state: &State,
     identity_hash: &str,

@@ -1,7 +1,6 @@
-//! Applies the commands for sinks. A sink delivers the changes of some buckets to another system.
-//! It has one feed (a subscription with its own id) per bucket. Undelivered changes are stored in
-//! the bucket's change log. The change log is an internal bucket that exists only while the bucket
-//! has a sink.
+//! Applies the commands for sinks. A sink delivers the changes of some buckets to another system,
+//! and has one *feed* (subscription) per bucket. A bucket's undelivered changes are stored in its
+//! *change log*, an internal bucket that exists only while the bucket has a sink.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -257,9 +256,10 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Adds and removes change logs to match the sinks. Then raises the epoch (configuration
-    /// version) of every partition. Replicas refuse a write with an older epoch, so a write in
-    /// flight restarts and sees the current sinks.
+    /// Adds and removes change logs to match the sinks.
+    ///
+    /// Also raises the epoch of every partition. Replicas refuse a write with an older epoch, so
+    /// each write in flight restarts and sees the current sinks.
     fn reconcile_change_logs(&mut self) {
         let buckets: Vec<_> = self
             .user_buckets()
@@ -318,9 +318,9 @@ impl State {
             .map(|(name, _)| name)
     }
 
-    /// Prepares the removal of a bucket. Fails if the bucket has a sink, because undelivered
-    /// changes would be lost. The exception is a bucket that a restore has closed to clients: such
-    /// a bucket is detached from its sinks.
+    /// Prepares the removal of a bucket. A bucket that a restore has closed to clients is detached
+    /// from its sinks. For any other bucket with a sink, this fails, because undelivered changes
+    /// would be lost.
     pub(super) fn prepare_sinks_for_removal(&mut self, bucket: &str) -> Result<(), Refused> {
         let sink_names: Vec<String> = self.sinks_of(bucket).cloned().collect();
 
@@ -346,8 +346,8 @@ impl State {
     }
 
     /// Removes `bucket`, which a restore has closed, from a sink. The sink remains if it has other
-    /// buckets, because those may have undelivered changes. Older releases removed the whole sink,
-    /// so that still happens at format levels without the rule `KeepsSinksOfOpenBuckets`.
+    /// buckets, because those may have undelivered changes. Below the format level of
+    /// `KeepsSinksOfOpenBuckets`, the whole sink is always removed.
     fn detach_closed_bucket(&mut self, sink_name: &str, bucket: &str) -> Result<Applied, Refused> {
         let mut sink = self.sink(sink_name)?.clone();
         sink.feeds.remove(bucket);

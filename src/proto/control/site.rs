@@ -168,10 +168,10 @@ impl State {
         Ok(())
     }
 
-    /// Whether this site was restored from a backup, and its deployed app could therefore overwrite
-    /// newer values of `bucket` on the other site. A restore resets the app's persistent objects to
-    /// an older state. For example, an object that derives keys from a counter then reuses keys
-    /// that the other site already holds.
+    /// Whether, after a restore of this site, its deployed app could overwrite newer values of
+    /// `bucket` on the other site. The restore resets the app's persistent objects to an older
+    /// state. An object that derives keys from a counter, say, then reuses keys that the other site
+    /// holds.
     pub fn may_overwrite_other_site(&self, terms: &LinkTerms, bucket: &str) -> bool {
         let is_written_by_objects =
             |app: &DeclaredBuckets| !app.object_buckets.is_empty() && app.all.contains(bucket);

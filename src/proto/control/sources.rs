@@ -136,9 +136,9 @@ impl State {
         })
     }
 
-    /// Checks that the source may write to its bucket. A source in mirror mode keeps the bucket
-    /// identical to the imported file. Its bucket must therefore have no other source, no writes
-    /// from a second site (a linked cluster) and no TTL.
+    /// Checks that the source may write to its bucket. A source in mirror mode keeps its bucket
+    /// identical to the imported file, so that bucket must have no other source, no TTL and no
+    /// writes from a second site.
     fn check_target_bucket(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
         let bucket = &definition.bucket;
         let is_mirror = definition.mode == Mode::Mirror;

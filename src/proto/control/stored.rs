@@ -1,15 +1,14 @@
-//! The on-disk encoding of the control state. It has up to four parts, shown below. The base fields
-//! are those that `State` encodes with serde's derive. `upgrade` tracks the rolling upgrade, and
-//! `tasks` holds the scheduled tasks. State that later releases added is stored in sections, each
-//! identified by a numeric tag.
+//! The on-disk encoding of the control state. It has up to four parts:
 //!
 //! ```text
 //! [the base fields] [upgrade] [tasks] [sections: a list of (tag, bytes)]
 //! ```
 //!
-//! Unused sections are omitted, and so are unused trailing parts. An older release can therefore
-//! read the state as long as no newer part is in use. Add new state only as a section. Decoding
-//! fails on invalid bytes and on an unknown tag.
+//! The base fields are those that `State` encodes with serde's derive. The sections hold the state
+//! that later releases added. Add new state only as a section.
+//!
+//! Unused sections and unused trailing parts are omitted, so an older release can read the state as
+//! long as nothing newer is in use. Decoding fails on invalid bytes and on an unknown tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -93,7 +92,7 @@ const OPERATIONS: u32 = 33;
 const BACKUP_CHAINS: u32 = 34;
 const BACKUP_HISTORIES: u32 = 35;
 
-/// The parts of the state that are stored by tag.
+/// The parts of the state that are stored as tagged sections.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sections {
     /// The cluster's format level. `None` means level 0.
@@ -107,12 +106,12 @@ pub struct Sections {
     pub fence_floors: Shared<FenceFloors>,
     pub schemas: Shared<Schemas>,
     pub settings: Shared<Settings>,
-    /// The hashes and names of removed tokens, most recently removed first. These entries grant no
-    /// access. They only serve to name the token if a device still presents it.
+    /// The hashes and names of removed tokens, most recently removed first. They grant no access,
+    /// and only serve to name a removed token that a client still presents.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
     /// When a full backup was last restored here, or 0. New fencing tokens and document version
-    /// numbers start above a bound derived from this time. So they cannot repeat the numbers that
+    /// numbers start above a bound derived from this time, so that they cannot repeat those that
     /// the original cluster issued after the backup.
     pub last_full_restore_ms: u64,
     /// In buckets with this id or a higher one, idempotency keys are scoped by bucket name. In
@@ -401,9 +400,9 @@ impl<'de> Visitor<'de> for StateVisitor {
         let BaseFields(state) = parts
             .next_element()?
             .ok_or_else(|| A::Error::custom("no state"))?;
-        // A missing trailing part is valid, but a corrupt part is not. `next_element` would fail
-        // for both alike. So collect the remaining input as raw bytes, and let `decode_tail` check
-        // before each part whether the input has ended.
+        // `next_element` fails both for a missing trailing part, which is valid, and for a corrupt
+        // one. So collect the remaining input as raw bytes, and let `decode_tail` tell the two
+        // apart.
         let tail: Vec<u8> = std::iter::from_fn(|| parts.next_element().ok().flatten()).collect();
         decode_tail(state, &tail)
             .ok_or_else(|| A::Error::custom("the end of the control state does not decode"))

@@ -23,9 +23,9 @@ impl State {
         if !tasks.was_ever_used() {
             migrate::check_tasks_supported(self)?;
 
-            // This state has never had a task. But if it was restored or recovered, a newer state
-            // with tasks may have been lost. Start above any fencing token or revision that those
-            // tasks may have used.
+            // This state has never had a task, but a restore or recovery may have lost a newer
+            // state that had some. Start above any fencing token or revision that those tasks may
+            // have used.
             tasks.fence_floor = self.fencing_token_floor();
             tasks.revision = self.recovery_count() * FENCE_RECOVERY_INCREMENT;
         }

@@ -125,9 +125,12 @@ impl TrustCommand {
 }
 
 impl State {
-    /// Whether `key` belongs to `node`. The peer must already have proved that it holds the private
-    /// key. `vouchers` is a chain: the peer's own voucher, then the voucher of the member that
-    /// admitted the peer, and so on. Removed nodes are rejected by the transport, not here.
+    /// Whether `key` belongs to `node`. A node without a pinned key is always accepted until
+    /// `is_enforced` is set. From then on it needs `vouchers`: its own voucher, then that of the
+    /// member that admitted it, and so on.
+    ///
+    /// The peer must already have proved that it holds the private key. Removed nodes are rejected
+    /// by the transport, not here.
     pub fn is_key_of(&self, node: NodeId, key: &[u8], vouchers: &[impl Voucher]) -> bool {
         let Trust {
             pinned_keys,
@@ -188,10 +191,10 @@ impl State {
         })
     }
 
-    /// Whether `node` must send [`TrustCommand::Pin`]. It must if its key is not pinned yet. It
-    /// must also repeat the command if all members are pinned but `is_enforced` is unset. That
-    /// happens when the last unpinned member is removed, because `Pin` sets the flag but a removal
-    /// does not.
+    /// Whether the member `node` must send [`TrustCommand::Pin`], for one of two reasons:
+    /// - Its key is not pinned yet.
+    /// - All members are pinned, but `is_enforced` is unset. This happens when the last unpinned
+    ///   member is removed, because a removal does not set the flag.
     pub fn must_pin_key(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()
@@ -199,9 +202,9 @@ impl State {
                 || !trust.is_enforced && self.unpinned_member_names().is_empty())
     }
 
-    /// Whether a member may admit a new node, given the hash of the certificate authority that the
-    /// member uses. A new node receives its authority from the admitting member. So during
-    /// [`TrustStep::Switch`], a member that still uses the old authority must not admit nodes.
+    /// Whether a member that uses the authority `authority_hash` may admit a node. During
+    /// [`TrustStep::Switch`], only members with the new authority may, because a node receives its
+    /// authority from the member that admits it.
     pub fn may_admit_with_authority(&self, authority_hash: [u8; 32]) -> bool {
         self.sections
             .trust

@@ -1,7 +1,8 @@
-//! Warns about access grants that match nothing. A token or a fleet (a group of devices) has a list
-//! of grants (`Area`). Each grant names a bucket, a key prefix, a document or a sink (a destination
-//! for change events). A grant may name a missing resource, because the resource could be created
-//! later. But such a name is usually a typo, hence the warning.
+//! Warns about access grants (`Area`) of a token or a device fleet that match nothing. A grant
+//! names a bucket, a key prefix, a document or a sink.
+//!
+//! A grant for a missing resource is allowed, because the resource may be created later. It gets a
+//! warning because the name is usually a typo.
 
 use super::State;
 use crate::access::fleet::{self, FleetDefinition};

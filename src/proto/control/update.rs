@@ -7,10 +7,10 @@
 //! - No machine restarts before all machines have downloaded the release.
 //! - The first failure stops the rollout.
 //!
-//! During a rollout, the old and the new release apply the same Raft log of [`UpdateCommand`]s, and
-//! must reach the same state. Any change to the behaviour of `State::apply_update_command`
-//! therefore needs a new format level (the cluster-wide version of the data formats).
-//! [`Rollout::next_action`] only reads the replicated state, so it may change in any release.
+//! During a rollout, the old and the new release apply the same [`UpdateCommand`]s from the Raft
+//! log, and must reach the same state. So any change to the behaviour of
+//! `State::apply_update_command` needs a new format level. [`Rollout::next_action`] only reads the
+//! state, so it may change in any release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,7 +90,7 @@ pub enum MachineProgress {
         /// How many requests have failed on the machine since its restart.
         failed_requests: u64,
     },
-    /// The update has failed on this machine, which runs the previous release.
+    /// The update has failed on this machine. It runs the previous release, if it still has it.
     Failed { reason: String },
 }
 
@@ -207,9 +207,8 @@ impl Rollout {
     ) -> RolloutAction {
         let runs_previous_release =
             self.stage != Stage::Finalized && local.running_release == self.previous_release;
-        // The rollout's release counts as the target. So does any newer release, because an
-        // operator may have installed it manually. In a rollback, `previous_release` is the newer
-        // release that machines must leave, so it is excluded until the rollback is finalized.
+        // Any newer release also counts as the target, because an operator may have installed it
+        // manually. The exception is the release that an unfinalized rollback is leaving.
         let runs_target_release =
             !runs_previous_release && !release::is_newer(&self.release, local.running_release);
 
@@ -334,8 +333,8 @@ impl Rollout {
     }
 
     /// Returns the next machine to restart: the one with the lowest id that is not updated yet.
-    /// Returns `None` unless every machine is ready or updated, and also while the rollout is
-    /// paused.
+    /// Returns `None` if the rollout is paused or complete, or if any machine is neither ready nor
+    /// updated.
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let current_members = || non_removed_members(members).map(|(node, _)| node);
         let is_updated = |node: &NodeId| {
@@ -535,9 +534,8 @@ impl State {
         if let Some(last_rollout) = last_rollout.filter(|last_rollout| {
             last_rollout.stage != Stage::Finalized && !last_rollout.is_complete(&self.members)
         }) {
-            // Accept a repeated offer of the same file, so that an admin can supply the file again.
-            // The only machine that had the file may have lost it before another machine downloaded
-            // it.
+            // Accept a repeated offer, so that an admin can supply the file again if its only copy
+            // was lost before another machine downloaded it.
             if last_rollout.release == release && last_rollout.file == Some(file) {
                 return Ok(None);
             }

@@ -1,6 +1,6 @@
-//! Chooses the voters of the Raft group that replicates the cluster's configuration. A cluster with
-//! fewer than three members has one voter. Any other cluster has three voters, in different zones
-//! if possible. All other members are learners, which replicate the state but do not vote.
+//! Chooses the voters of the Raft group that replicates the cluster's configuration. The target is
+//! three voters, in different zones if possible, or one voter if fewer than three members are
+//! staying. All other members are learners, which replicate the state but do not vote.
 //!
 //! A voter is replaced only if it is leaving, was removed, or has been down for
 //! [`VOTER_DOWN_TIMEOUT_MS`]. Its successor is a learner that has caught up with the log. Changes
@@ -117,9 +117,9 @@ impl VoterSelection<'_> {
             self.choose_voters(voters, voter_count)
         };
 
-        // A voter receives every secret of the cluster, so a removed node must lose its vote even
-        // if no learner can replace it. The group then shrinks to one voter, because two voters
-        // tolerate no more failures than one.
+        // A removed node receives every secret of the cluster until it leaves the Raft group, so it
+        // must lose its vote even if no learner can replace it. The group then shrinks to one
+        // voter, because two voters tolerate no more failures than one.
         let keeps_removed_voter =
             target == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
         if keeps_removed_voter {
@@ -149,8 +149,8 @@ impl VoterSelection<'_> {
         target
     }
 
-    /// Replaces one voter that fails `can_keep_vote` with the best candidate, if both exist. If
-    /// several voters fail, replaces the voter that has been down the longest.
+    /// Replaces a voter that cannot keep its vote with the best candidate, if both exist. Among
+    /// several such voters, replaces the one that has been down the longest.
     fn replace_worst_voter(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let unfit_voters = voters.iter().filter(|node| !self.can_keep_vote(**node));
         let Some(worst_voter) =

@@ -1,6 +1,5 @@
-//! Detects timestamps from a wrong clock in logs, timelines, charts and reports. Suppose that a
-//! machine writes entries while its clock is a year ahead. Without these checks, those entries
-//! would count as the newest for a year.
+//! Detects timestamps from a wrong clock in logs, timelines, charts and reports. Without these
+//! checks, entries written while a clock was a year ahead would count as the newest for a year.
 
 use ringfort_base::limits::PEER_CLOCK_AHEAD_MS_MAX;
 
@@ -24,7 +23,8 @@ pub fn latest_plausible_ms(now_ms: u64) -> Option<u64> {
     (!is_too_early(now_ms)).then(|| now_ms.saturating_add(AHEAD_MS_MAX))
 }
 
-/// Whether `at_ms` is so far after `now_ms` that it must come from a clock that was ahead.
+/// Whether `at_ms` is so far after `now_ms` that it must come from a clock that was ahead. Always
+/// false if `now_ms` itself is implausibly early.
 pub fn is_future(at_ms: u64, now_ms: u64) -> bool {
     latest_plausible_ms(now_ms).is_some_and(|latest_ms| at_ms > latest_ms)
 }

@@ -146,22 +146,22 @@ pub enum DiagnosisQuery {
     PlannedPackage(String),
     /// Requests summaries of the crash reports that were created since this wall time.
     CrashesSince(u64),
-    /// Requests the backups in the node's directories that have increments.
+    /// Requests those of the node's backups that have increments.
     BackupBases,
     /// Requests the names and sizes of the increments of the backup with this name.
     BackupChain(String),
 }
 
-/// A query of a node's last-contact table, which records each client device's latest request. A
-/// fleet is a group of devices. Variants are appended, never reordered.
+/// A query of a node's last-contact table, which records each client device's latest request.
+/// Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DevicesRequest {
     /// Requests the first device ids that match the search.
     Find(DeviceSearch),
     /// Requests the last contacts of these device ids, in all fleets.
     Lookup(Vec<String>),
-    /// Requests a sample of the named fleet's devices, to estimate how many there are. `None` means
-    /// all fleets.
+    /// Requests a sample of the devices in the named fleet (device group), to estimate how many
+    /// there are. `None` means all fleets.
     Sample(Option<String>),
     /// Removes a device's last contact. The node must run release 0.6.0 or later.
     Forget { fleet: String, id: String },

@@ -1,7 +1,9 @@
-//! A hybrid logical clock (HLC) stays close to the wall clock, but always orders a cause before its
-//! effect (Kulkarni 2014, "Logical physical clocks"). Its timestamp, a [`Stamp`], has 48 bits of
-//! milliseconds and a 16-bit counter. A node advances its clock past every timestamp that it
-//! receives. The clock's only state is its last timestamp, which the caller stores.
+//! A hybrid logical clock (HLC) stays close to the wall clock, but orders a cause before its effect
+//! (Kulkarni 2014, "Logical physical clocks"). To that end, a node advances its clock past each
+//! plausible timestamp that it receives.
+//!
+//! A timestamp, [`Stamp`], has 48 bits of milliseconds and a 16-bit counter. The clock's only state
+//! is its last timestamp, which the caller stores.
 
 use std::fmt;
 
@@ -36,9 +38,9 @@ impl Stamp {
         Self(Self::start_of_ms(wall_ms).0.max(self.0.saturating_add(1)))
     }
 
-    /// Returns the zero timestamp if `self` is far ahead of `wall_ms`, and `self` otherwise. An HLC
-    /// never runs backwards by itself. Without this reset, setting the wall clock far back would
-    /// give log lines a future date until the wall clock caught up.
+    /// Returns the zero timestamp if `self` is far ahead of `wall_ms`, and `self` otherwise.
+    /// Without this reset, log lines would keep a future date after the wall clock is set far back,
+    /// because an HLC never runs backwards.
     #[must_use]
     pub fn reset_if_ahead_of(self, wall_ms: u64) -> Self {
         if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) {

@@ -76,7 +76,8 @@ impl<'a> HubAddress<'a> {
     }
 }
 
-/// Whether `name` can be one segment of a URL path without escaping.
+/// Whether `name` begins with an ASCII letter or digit, and otherwise has only those and `-_.`.
+/// Such a name can be a segment of a URL path without escaping.
 pub fn is_url_safe_name(name: &str) -> bool {
     name.starts_with(|first_char: char| first_char.is_ascii_alphanumeric())
         && name

@@ -1,6 +1,6 @@
-//! Decides when a site (a customer's cluster) contacts its software vendor's server. The site does
-//! so at a regular interval. It makes contact earlier if it has a change to report, or to retry
-//! after a failure. All times come from a monotonic clock.
+//! Decides when a site (a customer's cluster) contacts its software vendor's server: at a regular
+//! interval, or earlier to report a change or to retry after a failure. All times come from a
+//! monotonic clock.
 
 /// The delay before the first retry. The delay doubles with each failure, up to the regular
 /// interval.

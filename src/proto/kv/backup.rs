@@ -16,9 +16,9 @@ pub const ENCRYPTED_SUFFIX: &str = ".age";
 /// How far in the future a backup may be dated and still count as the newest. Without this
 /// tolerance, setting the clock back slightly would cause an extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// No old backup is deleted if the gap before the new backup exceeds both this time and 2.5 backup
-/// intervals. Such a gap suggests that the clock is far ahead. Values would then wrongly seem
-/// expired, and be missing from the new backup.
+/// A gap between backups that exceeds both this time and 2.5 intervals suggests that the clock is
+/// far ahead. No old backup is deleted then, because the new one may lack values that wrongly
+/// seemed expired.
 const PLAUSIBLE_GAP_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup of this cluster that this node has written.
@@ -37,7 +37,8 @@ pub struct Schedule<Dir = PathBuf> {
     pub interval: Duration,
     /// How many of this node's backups are retained.
     pub retention_count: usize,
-    /// A backup is also retained while its chain is needed to restore the time this long ago.
+    /// How far back in time a restore must be possible. The backups needed for that are retained
+    /// even beyond `retention_count`.
     pub retention_span: Duration,
 }
 
@@ -65,8 +66,8 @@ impl<Dir> Schedule<Dir> {
         now_ms.saturating_sub(offset_ms) / interval_ms * interval_ms + offset_ms
     }
 
-    /// The time of the newest backup. Backups dated in the future are ignored: the clock was wrong
-    /// then, or is wrong now.
+    /// The time of the newest backup. Ignores backups dated more than a small tolerance in the
+    /// future, because the clock was wrong then or is wrong now.
     pub fn newest_backup_ms(
         &self,
         backup_times_ms: impl Iterator<Item = u64>,
@@ -78,9 +79,12 @@ impl<Dir> Schedule<Dir> {
     }
 
     /// Returns the start times of the backups that exceed `retention_count` now that `new_backup`
-    /// exists. Backups without values go first, then the oldest. If `new_backup` has no values,
-    /// only backups without values are deleted. A backup dated after `new_backup` is never deleted,
-    /// nor one that `retention_span` needs.
+    /// exists. Backups without values go first, then the oldest.
+    ///
+    /// Never returns:
+    /// - a backup dated after `new_backup`;
+    /// - a backup with values, if `retention_span` needs it or if `new_backup` has no values;
+    /// - any backup, if the clock seems far ahead (see `PLAUSIBLE_GAP_MAX`).
     pub fn backups_to_delete(
         &self,
         mut backups: Vec<SavedBackup>,
@@ -98,7 +102,7 @@ impl<Dir> Schedule<Dir> {
             return Vec::new();
         }
 
-        // The newest backup before the span begins restores the span's first minutes.
+        // Restoring to the start of `retention_span` needs the last backup before that start.
         let span_start_ms = new_backup
             .started_at_ms
             .saturating_sub(millis(self.retention_span));

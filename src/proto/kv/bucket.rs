@@ -59,8 +59,8 @@ const PREFIX_BIT: u32 = 1 << 30;
 /// key is the key's partition number.
 pub const CHANGE_LOG_BIT: u32 = 1 << 31;
 /// A flag in a bucket id: the bucket is internal, and each of its keys is stored in the same
-/// partition as a related key of another bucket. The last byte of each key holds that partition's
-/// number. The flag requires the cluster's data format level to be at least 4.
+/// partition as a related key of another bucket. The last byte of each key is that partition's
+/// number. Needs format level 4.
 pub const COLOCATED_BIT: u32 = 1 << 29;
 
 /// What decides a key's partition. It is fixed when the bucket is created.

@@ -23,11 +23,10 @@ impl Actor {
     /// Derives a separate actor for the writes to `bucket`, so that a recreated bucket never
     /// repeats a key's old dots.
     ///
-    /// Write counters are per partition. A recreated bucket has a new id, which can move a key to a
-    /// partition with a lower counter. Without a separate actor, a new write to the key could then
-    /// reuse an old dot, and so repeat an ETag. The write could even be lost. Another cluster may
-    /// still hold the key from the old bucket, with the old dot in its context. A merge with that
-    /// copy would discard the new write as already replaced.
+    /// Write counters are per partition, and a recreated bucket's new id can move a key to a
+    /// partition with a lower counter. Without a separate actor, a new write could then reuse an
+    /// old dot, and so repeat an ETag. The write could even be lost: a merge with another cluster's
+    /// copy of the old key would discard it as already replaced.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {
@@ -111,10 +110,9 @@ impl VersionVector {
 /// The set of writes to one key that a client or replica has seen: a version vector plus single
 /// dots.
 ///
-/// Single dots are needed for a client that wrote without reading. Such a client has seen its own
-/// write, but not the earlier writes of the same actor. A version vector that covers the client's
-/// write also covers those earlier writes. The client's next write would then replace values that
-/// it never read.
+/// A client that wrote without reading has seen its own write, but not the earlier writes of the
+/// same actor. A version vector cannot express that. Without single dots, the client's next write
+/// would replace values that it never read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Context {
     /// One *run* for each actor: the actor's consecutive writes from 1 up to a counter.

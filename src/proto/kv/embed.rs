@@ -111,7 +111,8 @@ fn is_portable(json: &str) -> bool {
     true
 }
 
-/// The first token of `json`: a string with its quotes, a number without its sign, or a bracket.
+/// The first token of `json`, which must start with a quote, a digit or a bracket. A string token
+/// includes its quotes.
 fn first_token(json: &str) -> &str {
     let mut is_escaped = false;
     let ends_string = |byte: u8| {

@@ -1,15 +1,14 @@
-//! Forwards a write to an owner (a replica) of its key, because only an owner may create a new
-//! version of the key. The owner never forwards the write again, so only the owners that this node
+//! Forwards a write to an *owner*, a node that stores the key. Only an owner may create a new
+//! version of the key. An owner never forwards the write again, so only the owners that this node
 //! contacts can apply it.
 //!
-//! An owner confirms receipt immediately, and then has half of the time until the write's deadline
-//! to send the result. If the confirmation or the result times out, the write is sent to the next
-//! owner. Both owners may then apply the write. Both use the same operation id, so a later merge
-//! detects the duplicate. The exception is a counter increment in a `map` bucket, which would count
-//! twice. So writes to a `map` bucket use [`WriteForwarder::at_most_once`].
+//! An owner confirms receipt immediately, and then has half of the remaining time to send the
+//! result. If either message times out, the owner is *overdue*, and the write is sent to the next
+//! owner. An overdue owner may only be slow, so its result is still accepted.
 //!
-//! An owner that timed out is *overdue*: it may only be slow, and its result is still accepted.
-//! When no other owner is left to try, the forwarding node waits a while longer for that result.
+//! Two owners may therefore apply the same write. A later merge detects the duplicate by its
+//! operation id. A counter increment in a `map` bucket could still count twice, so writes to such a
+//! bucket use [`WriteForwarder::at_most_once`].
 
 use serde::{Deserialize, Serialize};
 
@@ -29,8 +28,8 @@ const OVERDUE_WAIT_MS: u64 = QUORUM_WAIT_MS;
 pub enum Input {
     /// The owner has received the write and is working on it.
     Received,
-    /// The owner will not act on this message, so another owner may try. The owner has not applied
-    /// the write, unless it sent `Received` earlier.
+    /// The owner will not act on this message, so another owner may try. If the owner sent
+    /// `Received` earlier, it may still apply the write.
     Declined,
     /// The owner accepted the write but stored nothing, because of a local fault. Another owner may
     /// try.

@@ -1,14 +1,14 @@
-//! The rules of *increments*. An increment holds the keys that have changed since the previous
-//! one, as of one cluster-wide snapshot (ADR 58).
+//! Decides which keys an incremental backup saves. An *increment* holds the keys that changed
+//! between the previous increment and a new cluster-wide snapshot (ADR 58).
 //!
-//! Each node numbers the changes of its storage index. A [`Cursor`] holds one such sequence number
-//! for each node. At a snapshot, each node *lists* its keys that changed at or after the cursor. A
-//! listed key is then merged over its *readers*: the nodes of the snapshot that count towards the
-//! key's read quorum. The merged value replaces the value that was saved before.
+//! Each node gives every change in its storage index a sequence number. A [`Cursor`] holds one such
+//! number for each node. At a snapshot, each node *lists* the keys that it changed at or after the
+//! cursor. The increment saves each listed key as the merge of the copies on its *readers*, the
+//! nodes of the snapshot that count towards the key's read quorum.
 //!
-//! The rules maintain one invariant. If a node's copy of a key is below the cursor, then the copy
-//! is saved, and every later read quorum includes it. So a later increment cannot replace the copy
-//! with an older value, whichever nodes are down by then.
+//! Invariant: the cursor advances past a copy only if the copy is saved and every later read quorum
+//! includes it. So a later increment cannot replace the saved value with an older one, whichever
+//! nodes are down by then.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ const RUNS_MAX: usize = 16;
 pub struct Position {
     /// The random id of the run that issued the position. See [`Runs`].
     pub run: u64,
-    /// The first sequence number that is not before the position.
+    /// The sequence number of the first change after this point.
     pub seqno: u64,
 }
 
@@ -41,9 +41,10 @@ pub type Cursor = BTreeMap<NodeId, Position>;
 
 /// A node's durable record of the positions that it has issued.
 ///
-/// A *run* is the time from opening the index to closing it. A crash loses the newest sequence
-/// numbers, and the next run would assign them again, below a cursor. So a run durably reserves
-/// numbers before it issues a position, and the next run starts above the reservation.
+/// A *run* is the time from opening the index to closing it. Before a run issues a position, it
+/// durably reserves a range of sequence numbers, and the next run starts above that range.
+/// Otherwise the numbers lost in a crash would be reused, and a cursor that is already past them
+/// would miss the new changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Runs {
     /// The end of each run's reservation, the oldest run first.
@@ -79,9 +80,10 @@ impl Runs {
 
     /// The sequence number from which the node lists its changes for a cursor at `position`.
     ///
-    /// An unknown run means that the index was replaced, so all keys count as changed. A position
-    /// beyond its run's reservation means that the data directory was restored from an older copy.
-    /// The numbers after that reservation have then been assigned again.
+    /// If the position's run is unknown, returns 0, because the index may have been replaced. If
+    /// the position is beyond its run's reservation, returns the end of the reservation. The data
+    /// directory was then restored from an older copy, and the numbers above the reservation have
+    /// been reused.
     pub fn resolve(&self, position: Option<Position>) -> u64 {
         let Some(position) = position else { return 0 };
         if Mutant::TrustAnyPosition.is_on() {
@@ -91,10 +93,11 @@ impl Runs {
             .map_or(0, |end| end.seqno.min(position.seqno))
     }
 
-    /// A node may agree to purge a tombstone only if the tombstone's sequence number is below the
-    /// returned limit. Otherwise some increment has not saved the deletion yet, and never would.
-    /// `positions` holds this node's position in each cursor that is in use. Without any cursor,
-    /// there is no limit.
+    /// The sequence number below which this node may purge tombstones. A newer tombstone must be
+    /// kept, because some increment has yet to save the deletion.
+    ///
+    /// `positions` holds this node's position in each cursor that is in use. If it is empty, there
+    /// is no limit and the result is `None`.
     pub fn purge_limit(&self, positions: impl Iterator<Item = Option<Position>>) -> Option<u64> {
         if Mutant::PurgeAheadOfTheCursor.is_on() {
             return None;
@@ -143,12 +146,15 @@ impl<'r> ChangedKey<'r> {
         })
     }
 
-    /// Whether the increment must hold the key, whose merged value has the fingerprint `merged`. It
-    /// need not if a reader had that value below the cursor. This keeps the copies that repair and
-    /// handoff make out of the increment.
+    /// Whether the increment must save the key. `merged` is the fingerprint of the key's merged
+    /// value.
     ///
-    /// The module's invariant needs overlapping read and write quorums. Without them, a stale
-    /// reader may have replaced the saved value, and only its repaired copy corrects that.
+    /// If a reader holds that value but did not list it, an earlier increment has saved it. So a
+    /// key that was only copied by repair or handoff is not saved again.
+    ///
+    /// If read and write quorums do not overlap, the key is always saved. An earlier increment may
+    /// have saved a stale reader's value over a newer one, and saving the repaired copy corrects
+    /// that.
     pub fn must_be_saved(self, merged: u64, do_quorums_overlap: bool) -> bool {
         !do_quorums_overlap
             || !self.0.iter().any(|replica| {
@@ -158,9 +164,12 @@ impl<'r> ChangedKey<'r> {
             })
     }
 
-    /// Moves `cursor` back, so that the next increment lists each copy again that a later read
-    /// quorum could miss. Such a copy is usually a write that was in flight at the snapshot.
-    /// `stable_count` is the number of readers that must hold a copy for it to pass.
+    /// Moves `cursor` back to each listed copy that a later read quorum could miss, so that the
+    /// next increment lists the copy again. Such a copy is usually a write that was in flight at
+    /// the snapshot.
+    ///
+    /// `stable_count` is the number of readers that must hold a version for later read quorums to
+    /// include it. `merged` is the fingerprint of the key's merged value.
     pub fn hold_back(self, cursor: &mut Cursor, merged: Option<u64>, stable_count: usize) {
         if Mutant::PassAnUnreplicatedCopy.is_on() {
             return;

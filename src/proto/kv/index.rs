@@ -3,8 +3,8 @@
 //! (`docs/internals/adr/0033-indexes.md`).
 //!
 //! Each index row is a single byte string. It also serves as a scan cursor, so it is called a
-//! *position*. A position consists of the *term* (the truncated and escaped field value), a
-//! separator and the key:
+//! *position*. A position consists of a *term*, a separator and the key. The term is the truncated
+//! and escaped field value:
 //!
 //! ```text
 //! position = [the value, cut to 256 bytes, with each byte 0 escaped as 0 255] 0 0 [key]
@@ -41,8 +41,8 @@ pub const TERM_BYTES_MAX: usize = 256;
 /// An upper bound on the length of a position.
 pub const POSITION_BYTES_MAX: usize = 2048;
 
-/// How an index interprets and sorts the field's values. This is stored, so variants are appended,
-/// never reordered.
+/// How an index interprets and sorts the field's values. This enum is persisted by variant index,
+/// so add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "IndexType")]
@@ -90,9 +90,9 @@ impl Type {
     }
 }
 
-/// Encodes a number as sortable bytes: the nearest `f64`, followed by the rounding error. The
-/// rounding error distinguishes large integers that round to the same `f64`. For a non-integer, it
-/// is stored as 0.
+/// Encodes a number as sortable bytes: the nearest `f64`, followed by the rounding error, which
+/// distinguishes large integers that round to the same `f64`. The error is 0 unless `text` is an
+/// integer.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the float of a whole number is whole, and fits as that does"
@@ -375,8 +375,10 @@ pub struct SearchRequest {
 pub struct Candidates {
     pub positions: Vec<Blob>,
     /// The last position that the scan covered, or `None` if the scan reached the end. `positions`
-    /// holds every match up to and including this position. Never reveal this position to the
-    /// client: it may contain a key that the client is not allowed to see.
+    /// holds every match up to and including it.
+    ///
+    /// Never reveal this field to the client: it may contain a key that the client is not allowed
+    /// to see.
     pub scanned_through: Option<Blob>,
 }
 
@@ -417,7 +419,8 @@ impl Candidates {
     }
 }
 
-/// An index request to another node. Variants are encoded by position, so only append new ones.
+/// An index request to another node. It is encoded by variant index, so add variants only at the
+/// end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexRequest {
     Search(SearchRequest),
@@ -425,7 +428,8 @@ pub enum IndexRequest {
     Progress(Vec<Index>),
 }
 
-/// The response to an [`IndexRequest`]. Variants are encoded by position, so only append new ones.
+/// The response to an [`IndexRequest`]. It is encoded by variant index, so add variants only at the
+/// end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexResponse {
     Found(Candidates),

@@ -107,8 +107,8 @@ impl IndexKey {
             .then(|| Self(SmallVec::from(bytes)))
     }
 
-    /// Wraps an index key that this node validated before storing it. The partition is not checked
-    /// again, because that check hashes the key, which would double the cost of processing the key.
+    /// Wraps an index key that this node validated before storing it. Checking the partition again
+    /// would need a hash of the key, which would double the cost of processing the key.
     pub fn from_validated(bytes: &[u8]) -> Self {
         Self(SmallVec::from(bytes))
     }

@@ -1,8 +1,10 @@
 //! A key of a `map` bucket holds a *record*: a JSON object in which concurrent writes merge field
-//! by field (a CRDT). A [`Patch`] changes individual fields. Each field is built from *items*, such
-//! as an assigned value or an added set element: see the module `record`. Each item carries a
-//! *dot*, the unique id of its write. The record is stored as an ordinary object with two siblings
-//! (value slots):
+//! by field (a CRDT). A [`Patch`] changes individual fields. A field consists of *items*, such as
+//! an assigned value or an added set element (see the module `record`). Each item carries a *dot*,
+//! the unique id of the write that created it.
+//!
+//! A record is stored as an ordinary object. It reuses the object's list of siblings, which
+//! normally holds concurrent values, as follows:
 //!
 //! ```text
 //! siblings = [the record as JSON, or a tombstone] [its items, as a value that expired at time 0]
@@ -44,9 +46,11 @@ use super::object::{
 
 pub const JSON_CONTENT_TYPE: &str = "application/json";
 /// The maximum number of fields and individually added set elements in one record. A counter counts
-/// as one field, however many nodes have added to it.
+/// as one field, however many nodes have added to it. Only writes are checked, so a merge may
+/// exceed the limit.
 pub const ITEMS_MAX: usize = 1000;
-/// The maximum size of a record as JSON. Each write sends and stores the whole record.
+/// The maximum size of a record as JSON. It is small, because each write sends and stores the whole
+/// record. A merge may exceed it.
 pub const BYTES_MAX: usize = 256 * 1024;
 /// The maximum number of idempotency keys that one record stores for deduplication.
 pub const IDEMPOTENCY_KEYS_MAX: usize = 256;
@@ -65,8 +69,8 @@ pub enum AddNotePolicy {
     NoNotes,
     /// A note is dropped together with the deduplication record of its request.
     DropWithDedupRecord,
-    /// A note outlives the deduplication record of its request. The note is still needed if an
-    /// unreachable replica has applied the same request, and is merged later.
+    /// A note outlives the deduplication record of its request, because a replica that also applied
+    /// the request may be unreachable for longer than that record is kept.
     OutliveDedupRecord,
 }
 
@@ -118,9 +122,9 @@ impl MapRecord {
     }
 }
 
-/// Builds the sibling that readers see. Its JSON may combine several writes, so its dot is
-/// synthetic: a hash of the JSON and the timestamp. The ETag is derived from this dot. So the ETag
-/// changes with each write, and with each merge that alters the JSON.
+/// Builds the sibling that readers see. Its JSON may combine several writes, so its dot is a hash
+/// of the JSON and the timestamp. The ETag is derived from the dot, and therefore changes with each
+/// write and with each merge that alters the JSON.
 fn visible_sibling(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling {
     let hash = xxh3_128(json.as_deref().unwrap_or_default().as_bytes());
     let [high_bits, low_bits] = [hash >> 64, hash & u128::from(u64::MAX)]
@@ -269,8 +273,8 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
     }
 }
 
-/// Applies `action` and returns the new JSON. A merge may have left the record above its size
-/// limits. A write to such a record is refused only if it grows the record further.
+/// Applies `action` and returns the new JSON. A record that a merge has left above its size limits
+/// accepts writes that do not make it larger.
 fn apply_action(
     root: &mut Field,
     action: &Action,
@@ -387,8 +391,8 @@ pub fn is_valid(object: &Object) -> bool {
         && record.to_siblings(json, latest_version) == object.siblings
 }
 
-/// Removes the add notes from a record before it is replicated to another cluster. A cluster below
-/// data format level 4 cannot decode them. See [`AddNotePolicy`].
+/// Removes the add notes (see [`AddNotePolicy`]) from a record, for replication to another cluster.
+/// A cluster below data format level 4 cannot decode them.
 pub fn without_add_notes(object: Object) -> Object {
     let Some((mut record, latest_version)) =
         MapRecord::from_object(&object).zip(latest_write(&object))
@@ -417,10 +421,11 @@ pub fn integer_write_kinds(object: &Object) -> (bool, bool) {
     flags
 }
 
-/// The time until which a deleted record must be retained for the sake of its *resets*. A reset is
-/// an item that marks a counter's removal. Without the reset, a merge with a concurrent increment
-/// would bring back the counter's old value. `None` if the object is not a deleted record or has no
-/// resets.
+/// The time at which the last *reset* of a deleted record expires. `None` if the object is not a
+/// deleted record or has no resets.
+///
+/// A reset is an item that marks a counter's removal. If the record were purged earlier, a merge
+/// with a concurrent increment would bring back the counter's old value.
 pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
     latest_write(object)?;
     if object.siblings.first()?.content != Content::Tombstone {
@@ -441,11 +446,11 @@ pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
 /// order the record's versions.
 ///
 /// A sink compares versions by timestamp and then by dot. A merge can change the record without
-/// raising its timestamp, so the dot must break the tie. The stored dot cannot, because it is a
-/// hash. So this function sets the dot's node id, which is compared first, to the sum of the
-/// context's write counters. The version that has seen more writes then sorts higher.
+/// raising its timestamp, and the stored dot is a hash, so neither shows which version is newer.
 pub fn sink_version(object: &Object) -> Option<Sibling> {
     let visible = object.siblings.first()?;
+    // Dots compare by node id first. With the sum of the context's counters as the node id, the
+    // version that has seen more writes sorts higher.
     let actor = Actor {
         node: NodeId(object.context.counter_sum()),
         ..visible.dot.actor
@@ -563,9 +568,9 @@ fn top_level_fields(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
         .unwrap_or_default()
 }
 
-/// Combines a record and its strong fields, named by `strong_names`, into one value. Replication
-/// from another cluster can put fields with these names into `record` too. Those fields are
-/// ignored: only `strong_object` counts.
+/// Combines a record and its strong fields into one value. The fields in `strong_names` are taken
+/// only from `strong_object`. `record` may have fields with the same names, replicated from another
+/// cluster, and those are ignored.
 pub fn with_strong_fields(
     record: Option<&Object>,
     strong_object: Option<&Object>,

@@ -8,6 +8,9 @@
 //! - No two siblings share a dot.
 //! - In a last-write-wins (`lww`) bucket, an object has at most one sibling.
 //!
+//! Maps and strongly consistent keys use the list of siblings differently: see the modules
+//! `kv::map` and `kv::strong::cell`.
+//!
 //! Source: Almeida et al. 2014 (dotted version vector sets).
 
 use serde::{Deserialize, Serialize};
@@ -109,7 +112,8 @@ pub struct DedupRecord {
     /// [`Object::convert_dedup_expiry`].
     pub valid_until_ms: u64,
     /// The context that was returned to the client, so that a retry gets the same response. Set
-    /// only if the client sent an `Idempotency-Key`.
+    /// only if the client sent an `Idempotency-Key`. In a `map` bucket, it holds a flag instead:
+    /// see `reconcile_marker`.
     pub client_context: Option<Context>,
 }
 
@@ -211,10 +215,11 @@ impl Object {
             .max()
     }
 
-    /// The highest timestamp in the object. If the object is purged (removed from disk), later
-    /// versions of the key must get a higher timestamp than this. Deduplication records are
-    /// included, because the deletion of a strongly consistent key leaves its timestamp only in
-    /// such a record.
+    /// The highest timestamp of the siblings and deduplication records. After the object is purged
+    /// from disk, new versions of the key must exceed it.
+    ///
+    /// Deduplication records count because a deleted strongly consistent key keeps its timestamp
+    /// only there.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.siblings
             .iter()
@@ -277,8 +282,8 @@ pub enum Action {
         /// The time to live, counted from the write.
         ttl_ms: Option<u64>,
     },
-    /// Removes the values that the client has read. In an `lww` bucket, removes the value
-    /// unconditionally.
+    /// Removes the values that the write's `ReplaceScope` selects. In an `lww` bucket, the scope is
+    /// ignored.
     Delete,
     /// Changes fields of a JSON object. Used for the values of a `map` bucket, and for their
     /// strongly consistent fields.
@@ -351,11 +356,11 @@ pub struct Update {
 }
 
 impl Update {
-    /// Makes the write store no deduplication record. Call this if no node will apply the operation
-    /// a second time. It saves space: a frequently written key accumulates records, and they are
-    /// part of every message and disk write for that key.
+    /// Omits the write's deduplication record. Call this if no node will apply the operation a
+    /// second time. This saves space, because a key's records are part of every message and disk
+    /// write for that key.
     ///
-    /// Deletions and operations with an idempotency key still get a record. A deletion's record
+    /// It has no effect on an operation with an idempotency key, or on a deletion, whose record
     /// delays the purge of its tombstone.
     pub fn mark_as_never_repeated(&mut self) {
         if !self.has_idempotency_key && self.action != Action::Delete {
@@ -382,8 +387,8 @@ pub struct NewVersion {
     /// this much, so that the value does not expire early on those nodes.
     pub clock_lag_ms: u64,
     /// The highest timestamp of the tombstones that this node has purged (`proto::cluster::purge`).
-    /// A write to an empty key must get a higher timestamp. The key's purged tombstone may still
-    /// arrive from another replica, and must not win over the write.
+    /// A write to an empty key must exceed it. Otherwise another replica's copy of a purged
+    /// tombstone could win over the write.
     pub highest_purged_stamp: Option<Stamp>,
     pub dedup_clock: DedupClock,
     pub add_note_policy: AddNotePolicy,
@@ -394,10 +399,9 @@ pub struct NewVersion {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DedupClock {
     pub now_ms: u64,
-    /// Whether the node has just started. Stored expiry times are then unreliable, because they may
-    /// refer to the previous process's monotonic clock. So a record that appears expired still
-    /// deduplicates retries. But such a record never causes a write to be refused for too many
-    /// idempotency keys.
+    /// Whether the node has just started. Stored expiry times may then refer to the previous
+    /// process's monotonic clock, so even a record that appears expired deduplicates retries. Such
+    /// a record does not count towards the limit on recent idempotency keys.
     pub has_just_started: bool,
 }
 

@@ -5,10 +5,10 @@ use crate::kv::bucket::{CHANGE_LOG_BIT, COLOCATED_BIT, PartitionBy};
 use ringfort_base::checksum;
 use ringfort_base::id::{BucketId, PartitionId};
 
-/// The partition of a key. It is the first byte of the SHA-256 hash of the bucket id and the key,
-/// so a bucket's keys spread over all nodes. With [`PartitionBy::Prefix`], only the part of the key
-/// before the first `/` is hashed. Some internal buckets use no hash: the last byte of each key is
-/// its partition.
+/// The partition of a key, which is normally the first byte of the SHA-256 hash of the bucket id
+/// and the key. There are two exceptions:
+/// - With [`PartitionBy::Prefix`], only the part of the key before the first `/` is hashed.
+/// - In change logs and colocated buckets, the last byte of the key is the partition.
 ///
 /// Source: consistent hashing with fixed equal slices, DeCandia 2007 §6.2 strategy 3.
 pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {

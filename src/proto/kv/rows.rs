@@ -1,12 +1,11 @@
-//! Builds a key listing or an export by merging rows from several owners (replicas). A *row* is a
-//! key with its stored object. This module also chooses the owners to query for each partition.
-//! `kv::list` sends the requests.
+//! Builds a key listing or an export by merging rows from several owners. A *row* is a key with its
+//! stored object, and an *owner* is a node that stores the key's partition. This module also
+//! chooses the owners to query. `kv::list` sends the requests.
 //!
-//! For each partition, a listing queries a read quorum of owners. A new owner qualifies only after
-//! it has finished copying the partition. Each owner sends its rows in key order. The rows include
-//! tombstones, so an owner that missed a deletion cannot bring the key back. A key is emitted once
-//! every queried owner has reached or passed it. The emitted row is the merge of those owners'
-//! copies.
+//! A listing queries a read quorum of each partition's owners, excluding new owners that are still
+//! copying the partition. Each owner sends its rows in key order. Once every queried owner has
+//! reached a key, their copies are merged and emitted. The rows include tombstones, so an owner
+//! that missed a deletion cannot bring the key back.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -264,8 +263,8 @@ impl KeyedObject {
         }
 
         match kind {
-            // These kinds merge without the causal context, because the highest timestamp or Paxos
-            // ballot wins. Maps do need the context, but their brief rows are never merged.
+            // Drop the causal context and the deduplication records. These kinds merge by highest
+            // timestamp or Paxos ballot, except for maps, whose brief rows are never merged.
             Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
                 object = Object {
                     siblings: object.siblings,
@@ -273,9 +272,8 @@ impl KeyedObject {
                 }
             }
             Kind::Siblings => {
-                // Empty each deduplication record's `client_context`, to save space. Do not set it
-                // to `None`: `Some` marks a record with an idempotency key, and a merge applies a
-                // separate limit to those records.
+                // Empty each `client_context` to save space. It must stay `Some`, because that is
+                // how a merge recognizes a record with an idempotency key.
                 for client_context in object
                     .dedup_records
                     .iter_mut()

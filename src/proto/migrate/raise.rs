@@ -1,7 +1,8 @@
-//! Decides how to raise a cluster's data format level to [`FormatLevel::OLDEST`], the oldest
-//! supported level. This is needed if the cluster last ran a release with a lower level. Every node
-//! runs the steps that `next_step` returns, which are idempotent. A peer may still run release
-//! 0.5.0, so the steps use only Raft commands that 0.5.0 applies in the same way.
+//! Decides how to raise a cluster from an older data format level to [`FormatLevel::OLDEST`], the
+//! oldest supported one. Every node runs the steps that `next_step` returns, which are idempotent.
+//!
+//! A peer may still run release 0.5.0, so the steps use only Raft commands that 0.5.0 and this
+//! release apply identically.
 
 use crate::control::members::{Announcement, ClusterChange, Member};
 use crate::control::update::{MachineProgress, Rollout, UpdateCommand};
@@ -54,10 +55,9 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         return RaiseStep::WaitFor(*node);
     }
 
-    // Announce a supported release on behalf of a member that is still recorded with an unsupported
-    // one. The member may never do so itself, for example if it is permanently down. Waiting for it
-    // would block the raise, and no node serves data before the raise. If the member returns with
-    // its old binary, the other nodes refuse it.
+    // If a member is still recorded with an unsupported release, announce a supported one on its
+    // behalf. The member may be permanently down, and no node serves data until the level is
+    // raised. If it returns with its old binary, the other nodes refuse it.
     if let Some((node, member)) = unsupported_members.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement {

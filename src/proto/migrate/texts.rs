@@ -1,7 +1,9 @@
 //! Parses the timeline entries and crash reports of releases up to 0.4.0, which stored free text
-//! instead of structured records. Outside the `migrate` modules, no code may depend on the wording
-//! of Ringfort's own messages. The phrases matched here are part of the stored format: never change
-//! them to match a new message.
+//! instead of structured records.
+//!
+//! The phrases matched here are part of that stored format, so never update them to match a new
+//! message. Outside the `migrate` modules, no code may depend on the wording of Ringfort's
+//! messages.
 
 #[cfg(test)]
 mod tests;

@@ -29,7 +29,7 @@ pub const IDEMPOTENCY_KEYS_MAX: usize = 256;
 /// The maximum number of proposal records per strong key. Each proposer has at most one.
 const PROPOSERS_MAX: usize = 16;
 
-/// Sent between nodes: variants are appended, never reordered.
+/// This enum is sent between nodes by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     Read,
@@ -46,7 +46,7 @@ pub enum Operation {
     Queue(Box<QueueStep>),
 }
 
-/// Sent between nodes: variants are appended, never reordered.
+/// This enum is sent between nodes by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationOutcome {
     /// The result of a read: the current version, if there is one.
@@ -73,12 +73,12 @@ pub enum OperationOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub operation: Operation,
-    /// One entry for each Paxos proposal that may have applied the operation, with the operation's
-    /// outcome in that proposal. The list is empty until the operation changes the state in some
-    /// proposal. From then on, every retry adds an entry.
+    /// The Paxos proposals that may have applied the operation, each with the operation's outcome
+    /// in that proposal. The list starts with the first proposal in which the operation changed the
+    /// state, and includes every retry after that.
     ///
-    /// The `Ballot` is not the proposal's Paxos ballot, but the first version that the proposal
-    /// writes. The two have the same dot, but the version's timestamp may be higher.
+    /// A proposal is identified by the first version that it writes. This has the type `Ballot` and
+    /// the same dot as the proposal's Paxos ballot, but may have a higher timestamp.
     pub(super) attempts: Vec<(Ballot, OperationOutcome)>,
 }
 
@@ -168,9 +168,10 @@ fn is_proposal_record(record: &DedupRecord) -> bool {
 
 impl CellState {
     /// Determines whether an earlier attempt of `request` took effect. The state records each
-    /// proposer's last proposal that took effect. An attempt that matches this record took effect,
-    /// and a newer attempt did not. The outcome is unknown if the attempt is older than the record,
-    /// or if the record may have been pruned.
+    /// proposer's last proposal that took effect, and each attempt is compared with that record:
+    /// - An attempt that matches the record took effect.
+    /// - A newer attempt did not take effect.
+    /// - The outcome is unknown for an older attempt, or if the record may have been pruned.
     ///
     /// One record per proposer is enough, because a proposer has only one proposal per key in
     /// flight.
@@ -202,9 +203,9 @@ impl CellState {
     /// Returns the version for a proposal's writes: `candidate`, with its timestamp raised above
     /// all earlier versions if necessary.
     ///
-    /// A higher ballot does not guarantee a higher version. A proposal that skips the prepare round
-    /// keeps an old timestamp in its ballot, but gives its version the current time. That version
-    /// can exceed the ballot of a later proposal.
+    /// The ballot cannot serve as the version. A proposal that skips the prepare round reuses an
+    /// old timestamp in its ballot, but gives its version the current time. So a later proposal's
+    /// ballot may be lower than that version.
     pub(super) fn next_version(&self, candidate: Ballot) -> Ballot {
         match self.dedup_records.last() {
             Some(newest) if (newest.stamp, newest.dot) >= (candidate.stamp, candidate.dot) => {
@@ -335,9 +336,9 @@ impl CellState {
         if let QueueStep::PutByJob(_, parent_job, _) = step
             && row.jobs.iter().all(|job| job.id != *parent_job)
         {
-            // The job that enqueues the new job (its parent) is not among this row's live jobs. If
-            // both jobs have the same idempotency key, drop the parent's record of that key.
-            // Otherwise the new job would count as a duplicate of the parent and never run.
+            // The parent job, which enqueues the new job, is not among this row's live jobs. If
+            // both have the same idempotency key, drop the parent's record of it. Otherwise the new
+            // job would count as a duplicate and never run.
             self.dedup_records.retain(|record| {
                 is_proposal_record(record)
                     || Some(record.op_id) != idempotency_key

@@ -2,10 +2,9 @@
 //! (Rystsov 2018, ADR 48).
 //!
 //! Ballots sort by timestamp, then by actor (a node and its incarnation), then by counter. So no
-//! other proposer's ballot can lie between two ballots that differ only in their counter. When an
-//! owner (replica) accepts a ballot, it has therefore in effect also promised the same ballot with
-//! a higher counter. This implicit promise is not stored, so reads do not mistake it for a proposal
-//! in progress.
+//! other proposer's ballot can lie between two ballots that differ only in their counter. A replica
+//! that accepts a ballot has therefore implicitly promised the same ballot with a higher counter.
+//! This promise is not stored, so reads do not mistake it for a proposal in progress.
 
 use crate::kv::causal::Actor;
 use crate::kv::object::Object;
@@ -15,9 +14,8 @@ use crate::mutant::Mutant;
 /// Records that a majority has accepted `ballot`, and under which epoch and purge floor. The epoch
 /// rises when the key's owners change. The purge floor rises when tombstones are purged.
 ///
-/// A node holds a promise only in memory, and discards it when it starts any proposal for the key.
-/// The new proposal may be chosen even if it times out, and the state under `ballot` would then be
-/// outdated.
+/// A node holds a promise only in memory. It discards the promise when it starts another proposal
+/// for the key, because that proposal may change the key's state even if it times out.
 #[derive(Debug, Clone)]
 pub struct Promise {
     pub ballot: Ballot,
@@ -43,10 +41,10 @@ impl Promise {
     /// If the promise is still valid, returns the cell (the key's Paxos state) on which the next
     /// proposal may build. `local_copy` is this node's replica of the key.
     ///
-    /// If another node has proposed since, a proposal that uses this promise must fail. It normally
-    /// does, because the owners store the higher ballot. But a purge can erase that ballot,
-    /// leaving only a raised purge floor, and a change of owners can lose that floor. So the
-    /// promise is valid only while both the floor and the epoch are unchanged.
+    /// If another node has proposed since, the owners store a higher ballot and so reject a
+    /// proposal that uses this promise. A purge can erase that ballot, so the promise is invalid
+    /// once the purge floor changes. A change of owners can lose the raised floor, so the promise
+    /// is also invalid once the epoch changes.
     pub fn into_base_cell(
         self,
         local_copy: Option<&Object>,

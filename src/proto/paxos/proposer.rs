@@ -2,9 +2,9 @@
 //! into one proposal, which has a prepare round and then an accept round. The proposer does no I/O:
 //! its caller, the driver, performs the [`ProposerEffect`]s.
 //!
-//! Any node may propose, so a dead node delays no other. However, concurrent proposers preempt each
-//! other. So a preempted proposer forwards its requests to the key's first live owner (replica).
-//! That owner retries them in its own proposals.
+//! Any node may propose, so a dead node delays no other. But concurrent proposers preempt each
+//! other. To end the contention, a preempted proposer forwards its requests to the first live
+//! *owner*, a node that stores the key. That owner retries them in its own proposals.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -64,7 +64,8 @@ pub enum AcceptorResponse {
     Outdated,
 }
 
-/// The result of a request. Sent between nodes: variants are appended, never reordered.
+/// The result of a request. This enum is sent between nodes by variant index, so add variants only
+/// at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProposalOutcome {
     Done(OperationOutcome),
@@ -372,10 +373,9 @@ impl<T> Proposer<T> {
         let state_before_batch = has_retries.then(|| state.clone());
         let batch = select_batch(&mut self.queue, ballot);
 
-        // The clocks in `params` were read before the prepare round, so add that round's duration.
-        // Another proposer may have stored an idempotency key during the round. Measured from the
-        // earlier time, that key's expiry would be further away than its lifetime allows, so the
-        // key would be pruned as invalid.
+        // Advance the clocks in `params` by the duration of the prepare round. Otherwise an
+        // idempotency key that another proposer stored during that round would seem to expire too
+        // far in the future, and would be pruned as invalid.
         let (mut context, mut retention) = (params.context, params.retention);
         context.time.now_ms += now_ms.saturating_sub(*started_at_ms);
         retention.clock.now_ms += now_ms.saturating_sub(*started_at_ms);
@@ -557,8 +557,8 @@ fn select_batch<T>(
     queue: &mut VecDeque<QueuedRequest<T>>,
     ballot: Ballot,
 ) -> Vec<(u64, &mut QueuedRequest<T>)> {
-    // Skip a request that was already attempted under a higher ballot, because that attempt could
-    // still be chosen after this proposal.
+    // Skip a request if one of its attempts may have had a higher ballot, because that attempt
+    // could still be chosen after this proposal.
     let eligible_requests = queue.iter_mut().filter(|queued| {
         queued
             .request
@@ -627,9 +627,9 @@ fn apply_batch<T>(
             }
         };
         is_changed |= took_effect;
-        // Add a retry to `attempts` even if it changes nothing. The state records only this node's
-        // latest proposal, so this proposal may erase the record of the earlier attempt. Without
-        // the new entry, a further retry could not determine the outcome.
+        // Record a retry even if it changes nothing. The state remembers only this node's latest
+        // proposal, so this one may erase the evidence of the earlier attempt. A further retry then
+        // needs this entry to determine the outcome.
         if took_effect || !request.has_had_no_effect() {
             request.attempts.push((version, outcome.clone()));
         }

@@ -51,11 +51,12 @@ impl FastRead {
         }
     }
 
-    /// Requires a response from each of these owners. The result is uncertain if one of them does
-    /// not respond, or has a higher ballot than the majority. Such an owner may be the only one
-    /// that has accepted a newer proposal: if that proposal skipped the prepare round, it left no
-    /// promise on the other owners. Anti-entropy repair could still spread it to a majority after
-    /// the read.
+    /// Makes the result uncertain if one of these owners does not respond, or has a higher ballot
+    /// than the majority.
+    ///
+    /// That owner may be the only one that has accepted a newer proposal, which anti-entropy repair
+    /// could spread to a majority after the read. The other owners show no sign of such a proposal
+    /// if it skipped the prepare round.
     #[must_use]
     pub fn with_required_owners(self, required_owners: Owners) -> Self {
         Self {

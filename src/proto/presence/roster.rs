@@ -51,9 +51,9 @@ impl Roster {
     }
 
     /// Updates an id from its current rows, and returns whether watching clients must be notified.
-    /// An id without rows always causes a notification, even if the roster never saw it online. The
-    /// id may have come online and gone offline between two updates, and a client may have read it
-    /// while it was online.
+    ///
+    /// Always returns true if there are no rows. Even if the roster never saw the id online, a
+    /// client may have seen it online between two updates.
     pub fn update(&mut self, id: &str, rows: &[PresenceClaim]) -> bool {
         let old_entry = self.ids.remove(id);
         for (node, _) in old_entry.iter().flat_map(|old_entry| &old_entry.node_ttls) {

@@ -51,9 +51,9 @@ impl Job {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// A hash of the whole job. After the job is copied to the archive, it is evicted from its
-    /// group only if this hash still matches. If the job was retried and died again in between, its
-    /// hash differs. It then stays in the group, because its newer state is not archived yet.
+    /// A hash of the whole job. An archived job is evicted from its group only if this hash still
+    /// matches. So a job that was meanwhile retried and died again stays until its new state is
+    /// archived.
     pub fn fingerprint(&self) -> Tag {
         Tag(xxhash_rust::xxh3::xxh3_64(self.to_json().as_bytes()))
     }

@@ -1,6 +1,8 @@
-//! The options of a job, with their defaults and limits. Their JSON is a stored format: when an
-//! *app object* (a stateful object of the user's deployed app) enqueues a job, it saves the options
-//! in its own state.
+//! The options of a job, with their defaults and limits.
+//!
+//! Their JSON is a stored format, because an *app object* saves the options of the jobs that it
+//! enqueues. An app object is an instance of a class in the user's deployed app, with persistent
+//! state.
 
 use serde::{Deserialize, Serialize};
 

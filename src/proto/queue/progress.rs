@@ -1,7 +1,8 @@
 //! Lets a job that runs again skip the requests that it has already completed. The job saves the
-//! result of each request that had an idempotency key. The key alone cannot prevent a repeat,
-//! because a job can wait for days between runs. The request's receiver (a queue, or a stateful
-//! object of the deployed app) forgets the key after minutes.
+//! result of each request that had an idempotency key.
+//!
+//! The key alone cannot prevent a repeat: the receiver forgets it after minutes, but a job can wait
+//! for days between runs.
 
 use std::collections::BTreeMap;
 

@@ -10,9 +10,8 @@ use super::row::{JobStage, QueueRow};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 
-/// A request about one queue. A node sends `Offer` and `Wait` while it looks for a job for a
-/// worker. Their `now_ms` is the time that the sender also uses for the dequeue, so both nodes
-/// agree on which jobs are ready.
+/// A request about one queue. A node sends `Offer` and `Wait` to find a job for a worker. It uses
+/// the same `now_ms` to dequeue the job, so both nodes agree on which jobs are ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueRequest {
     /// Requests the keys of up to `limit` ready rows.

@@ -28,8 +28,8 @@ pub struct QueueRow {
     #[serde(rename = "ready")]
     pub ready_at_ms: Option<u64>,
     /// When the row next needs maintenance. This is normally the earliest time at which a job will
-    /// die, because its TTL or the lease of its last attempt ends. While dead jobs wait to be moved
-    /// out of the row (archived), this time is in the past, so maintenance is due at once.
+    /// die, because its TTL or the lease of its last attempt ends. If the row has too many dead
+    /// jobs, maintenance is due at once, to move them to the archive.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "due")]
     pub due_at_ms: Option<u64>,
@@ -277,9 +277,9 @@ impl Job {
     /// Why the job must be marked dead at `time`, or `None` if it stays live.
     pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<CauseOfDeath> {
         let now_ms = time.now_ms;
-        // A job also counts as expired if its enqueue time lies more than a TTL in the future. The
-        // time has then jumped back, so the job's age is unknown. This rule applies only while the
-        // nodes' clocks agree with each other.
+        // A job also counts as expired if its enqueue time lies more than a TTL in the future,
+        // provided that the nodes' clocks agree. The time has then jumped back, so the job's age is
+        // unknown.
         let is_too_old = |ttl_ms| {
             now_ms >= self.enqueued_ms.saturating_add(ttl_ms)
                 || (time.uncertainty_ms == 0
@@ -311,8 +311,9 @@ impl RowHeader {
     }
 
     /// The time until a take could succeed, or `None` if the row has no live job. An earlier take
-    /// would waste a Paxos round. Returns 0 if a clock jump has left the row's time in the future.
-    /// This invites a take, which corrects the row's times.
+    /// would waste a Paxos round.
+    ///
+    /// Returns 0 if a clock jump has left the row's time in the future, so that a take corrects it.
     pub fn ready_in_ms(self, now_ms: u64) -> Option<u64> {
         let remaining_ms = self.ready_at_ms?.saturating_sub(now_ms.max(self.time_ms));
         Some(if is_in_the_future(self.time_ms, now_ms) {
@@ -410,8 +411,8 @@ impl QueueRow {
     /// running.
     ///
     /// Call this after a restore from a backup, because the job's worker will never report a
-    /// result. The rerun must not wait for the lease to end: it may repeat calls to the deployed
-    /// app's stateful objects, which detect a repeat only until its idempotency key expires.
+    /// result. The job must run again soon, while the app objects that it called still remember its
+    /// idempotency keys. Otherwise its calls would take effect twice.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
             return false;

@@ -78,9 +78,8 @@ pub enum QueueStep {
     RetryArchived(String),
     /// A put on behalf of a client device. The `Tag` identifies the device.
     PutByDevice(NewJob, Tag),
-    /// A report combined with a take of the next job. The take happens only if the report was
-    /// applied. If a job was leased, the step returns the reply to the take. Otherwise it returns
-    /// the reply to the report.
+    /// A report, followed by a take of the next job if the report was applied. The reply is that of
+    /// the take if a job was leased, and otherwise that of the report.
     ReportAndTake {
         job_id: Tag,
         take_id: Tag,
@@ -126,7 +125,6 @@ pub enum Reserve {
     Single,
     /// For a put by a job whose own group is at least as full as the target group. Without this
     /// reserve, jobs of two full groups could deadlock, each waiting for room in the other's group.
-    /// With it, the job of the fuller group can always make progress.
     Double,
 }
 
@@ -169,8 +167,8 @@ pub enum JobCommand {
     DropDead,
     /// Removes live jobs.
     Cancel,
-    /// Ends the delay or back-off of live jobs. Older releases cannot decode this command, so it
-    /// requires version (level) 4 of the cluster's data format.
+    /// Ends the delay or back-off of live jobs. Requires data format level 4, because older
+    /// releases cannot decode this command.
     RetryNow,
 }
 
@@ -296,8 +294,8 @@ impl NewJob {
 
 impl QueueRow {
     /// Applies a [`QueueStep::UndoTake`], and returns whether the row has changed. Call this before
-    /// [`Self::advance`]. If the take used the job's last attempt and its lease has expired,
-    /// `advance` marks the job dead, and the take can no longer be undone.
+    /// [`Self::advance`], which may mark the job dead if its lease has expired. The take of a dead
+    /// job cannot be undone.
     pub fn undo_take(&mut self, step: &QueueStep) -> bool {
         let QueueStep::UndoTake { job_id, take_id } = step else {
             return false;
@@ -467,9 +465,9 @@ impl QueueRow {
             };
         }
 
-        // Only app objects set `enqueued_ms`. They may repeat a put after the queue has forgotten
-        // its idempotency key, which creates a duplicate job. Derive the job id from that key, so
-        // that both jobs get the same id and workers can detect the duplicate.
+        // An app object may repeat a put after the queue has forgotten its idempotency key. Derive
+        // the job id from that key, so that workers can detect the duplicate job. Only app objects
+        // set `enqueued_ms`.
         let id = if new_job.enqueued_ms.is_some() {
             idempotency_hash.unwrap_or(id)
         } else {

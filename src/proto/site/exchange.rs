@@ -41,9 +41,9 @@ pub const MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 4 * BATCH_BYTES_T
 pub const BATCH_KEYS_MAX: usize = 500;
 /// The most keys in [`BucketDiff::sample_keys`].
 const SAMPLE_KEYS_MAX: usize = 10;
-/// The version (level) of the data format that every site accepts. At this level, objects of `map`
-/// buckets are sent without the [deduplication records](map::AddNotePolicy) of their counter
-/// increments, because those records need level 4.
+/// The data format level that every site accepts. At this level, the objects of `map` buckets are
+/// sent without their [add notes](map::AddNotePolicy), which deduplicate counter increments and
+/// need level 4.
 pub const BASE_FORMAT_LEVEL: FormatLevel = crate::level::LEVEL_ONE;
 /// The stored offset between the sites' clocks is corrected only if it is wrong by more than this.
 /// Each correction costs a write to the cluster's Raft log.
@@ -177,13 +177,13 @@ pub fn is_valid_object(object: &Object, kind: Kind) -> bool {
         && (kind == Kind::Siblings || object.siblings.len() <= 1)
 }
 
-/// Returns how much longer a bucket that the sites share must retain this tombstone.
+/// Returns how much longer this tombstone must be kept in a bucket that the sites share. The result
+/// is 0 unless a deleted value of a `map` bucket had counters.
 ///
-/// In a `map` bucket, a tombstone stores the value that each counter had when it was deleted. If
-/// the other site concurrently increments a counter, the merge subtracts that stored value, so only
-/// the new increment survives. If the tombstone were purged early, a later write of the key would
-/// lack the stored values. That write would also replace the other site's tombstone. With nothing
-/// left to subtract, the whole deleted count would come back.
+/// Such a tombstone holds each counter's value at the deletion. If the other site concurrently
+/// increments the counter, the merge subtracts that value, so only the increment survives. After an
+/// early purge, a new write of the key would replace the other site's tombstone too, and the
+/// deleted count would come back.
 pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
     match map::resets_expire_at_ms(object) {
         Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),

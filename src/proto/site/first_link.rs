@@ -1,7 +1,7 @@
 //! Decides whether a bucket that exists on two sites (clusters) may be linked, that is, replicated
-//! between them. Linking merges all data of both sites, including deleted keys, as after a network
-//! partition. That is correct only for data with a common history, so a bucket may be refused if
-//! both sites already hold data in it.
+//! between them. Linking merges the values and tombstones of both sites as if a network partition
+//! had healed. That is correct only for data with a common history, so the link may be refused if
+//! both sites already hold data in the bucket.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,8 +17,7 @@ pub struct BucketContents {
     pub has_values: bool,
     /// Whether there are deleted or expired keys whose tombstones are not purged yet.
     pub has_tombstones: bool,
-    /// In a `map` bucket, each value is a record of fields. This flag is true if an integer field
-    /// was assigned rather than incremented.
+    /// Whether a map bucket has integer fields that were assigned rather than incremented.
     pub has_assigned_numbers: bool,
     /// Whether a map bucket has counter increments.
     pub has_increments: bool,
@@ -27,8 +26,8 @@ pub struct BucketContents {
 }
 
 impl BucketContents {
-    /// Adds one scanned key to the summary. Returns whether scanning further keys could still
-    /// change the result of [`find_link_obstacle`].
+    /// Adds one scanned key to the summary. Returns whether the scan must continue, because further
+    /// keys could still change the result of [`find_link_obstacle`].
     pub fn add_key(&mut self, kind: Kind, object: &Object, now_ms: u64) -> bool {
         let value = object.live_siblings(now_ms).next();
         self.has_values |= value.is_some();

@@ -22,7 +22,7 @@ const MAX_REMOVED_PERCENT_DEFAULT: u8 = 10;
 /// How long one import attempt may take.
 const ATTEMPT_TIME_LIMIT: &str = "1h";
 
-/// Stored: variants are appended, never reordered.
+/// This enum is persisted by variant index, so add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
@@ -33,7 +33,7 @@ pub enum Mode {
     Mirror,
 }
 
-/// Stored: variants are appended, never reordered.
+/// This enum is persisted by variant index, so add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum FileFormat {
@@ -41,8 +41,8 @@ pub enum FileFormat {
     Ndjson,
 }
 
-/// The most footer rows. An import must buffer as many rows as the footer has, because it
-/// recognizes the footer only at the end of the file.
+/// The maximum number of footer rows. An import must buffer that many rows, because it recognizes
+/// the footer only at the end of the file.
 pub const FOOTER_ROWS_MAX: u32 = 50;
 const COLUMN_NAMES_BYTES_MAX: usize = 4096;
 
@@ -98,9 +98,8 @@ pub struct Definition {
     pub separator: Option<u8>,
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
-    /// These options are stored outside this struct, whose stored format cannot gain a field. Older
-    /// releases cannot decode them, so setting them requires version (level) 4 of the cluster's
-    /// data format.
+    /// Persisted separately, because the stored format of this struct cannot gain a field. Setting
+    /// these options requires format level 4, because older releases cannot decode them.
     #[serde(skip)]
     pub table_options: TableOptions,
     /// In mirror mode, an import needs an operator's approval to remove more than this percentage
@@ -140,8 +139,8 @@ pub struct Document {
     /// In mirror mode, an import needs an operator's approval to remove more than this percentage
     /// of the bucket's rows.
     pub max_removed: Option<u32>,
-    /// The credential to send with the request for the URL. Null keeps the stored secret, and an
-    /// empty string removes it.
+    /// The credential to send with the request for the URL. Null keeps the stored secret, unless
+    /// the URL's origin changes. An empty string removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
 }
@@ -308,7 +307,8 @@ impl Definition {
             .unwrap_or(&self.location)
     }
 
-    /// Reverses [`Document::parse`] and [`Document::task_definition`].
+    /// Reverses [`Document::parse`] and [`Document::task_definition`], except that `secret` is left
+    /// unset.
     pub fn to_document(&self, task: &task::Definition) -> Document {
         let task::Document {
             every, cron, zone, ..

@@ -5,12 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::tasks::ledger::LedgerOutcome;
 
-/// A file that lacks more than this percentage of the bucket's keys is probably the wrong file.
-/// None of its rows is stored.
+/// A file is probably the wrong file if the percentage of the bucket's keys that it lacks exceeds
+/// both this value and `max_removed_percent`. None of its rows is stored without approval.
 const WRONG_FILE_PERCENT: u8 = 50;
 
-/// Why an import did not succeed. [`Self::description`] explains each variant. Stored: variants are
-/// appended, never reordered.
+/// Why an import did not succeed. [`Self::description`] explains each variant.
+///
+/// This enum is persisted by variant index, so add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImportFailure {
     Unreachable,
@@ -27,8 +28,7 @@ pub enum ImportFailure {
     MostRowsMissing,
     RejectedRows,
     TooManyRemovals,
-    /// Older releases cannot decode this variant, so it requires version (level) 4 of the cluster's
-    /// data format.
+    /// Requires format level 4, because older releases cannot decode this variant.
     ColumnMissing,
 }
 
@@ -69,9 +69,10 @@ impl ImportFailure {
         }
     }
 
-    /// The outcome to record in the history of the scheduled task that runs the import. `Missed`
-    /// means that the import could not start. Such a failure does not count towards the task's
-    /// attempt limit, and another machine retries at once.
+    /// The outcome to record in the history of the task that runs the import.
+    ///
+    /// An import that could not start is `Missed`. It does not count towards the task's attempt
+    /// limit, and is retried without a backoff.
     pub fn outcome(self) -> LedgerOutcome {
         if matches!(self, Self::Unreachable | Self::ClusterNotReady) {
             LedgerOutcome::Missed

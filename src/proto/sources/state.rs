@@ -57,9 +57,9 @@ pub struct SourceImportState {
     /// remove too many keys.
     pub blocked_file: Option<FileHash>,
     pub approved_file: Option<FileHash>,
-    /// The bucket's key count before the first blocked import. The percentage of keys that a file
-    /// would remove is computed from this count. The current count would give too low a percentage,
-    /// because a blocked import may still add rows.
+    /// The bucket's key count before the first blocked import, which is the base for the percentage
+    /// of keys that a file would remove. A blocked import may still add rows, so the current count
+    /// would understate that percentage.
     pub key_count_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
@@ -68,9 +68,9 @@ pub struct SourceImportState {
 /// A file that the bucket is known to contain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportedFile {
-    /// The fencing token of the last attempt that confirmed the bucket's contents. Only the attempt
-    /// with token `fence + 1` may rely on this record. A larger gap means that another attempt ran
-    /// in between, and may have changed the bucket without reporting.
+    /// The fencing token of the last attempt after which the bucket was known to contain the file.
+    /// Only attempt `fence + 1` may rely on this record. With a larger gap, an attempt in between
+    /// may have changed the bucket without reporting.
     pub fence: u64,
     pub bucket_id: BucketId,
     pub hash: FileHash,
@@ -117,7 +117,9 @@ pub struct AttemptReport {
     pub import_state: SourceImportState,
 }
 
-/// A change of a source. Stored in the Raft log: variants are appended, never reordered.
+/// A change of a source.
+///
+/// The Raft log stores this enum by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SourceCommand {
     Put {
@@ -132,7 +134,7 @@ pub enum SourceCommand {
         name: String,
         at_ms: u64,
     },
-    /// Approves a blocked mirror import, including the rows that it removes, and requests a run.
+    /// Lets a blocked mirror import store and remove rows, and requests a run.
     Approve {
         name: String,
         hash: FileHash,
@@ -307,9 +309,11 @@ impl Source {
             })
     }
 
-    /// Returns the failure that needs an operator's attention, if any. Misses are reported only if
-    /// `consecutive_misses` has reached `ALARM_MISSES_MIN` and exceeds `member_count`. This gives
-    /// every cluster member a try, because the file may be reachable from only one of them.
+    /// Returns the failure that needs an operator's attention, if any.
+    ///
+    /// Misses are reported only after at least `ALARM_MISSES_MIN` in a row, and more than
+    /// `member_count`. Every member thus gets a chance, in case only one of them can reach the
+    /// file.
     pub fn failure_to_report(&self, task: &Task, member_count: usize) -> Option<ImportFailure> {
         let last_history_row = task
             .ledger_rows

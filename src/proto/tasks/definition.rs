@@ -16,8 +16,8 @@ use ringfort_base::{schema, units};
 const INTERVAL_MS_RANGE: RangeInclusive<u64> = 10_000..=LEDGER_TTL_MS;
 /// The allowed range for [`Document::late`] and [`Document::limit`].
 const DURATION_MS_RANGE: RangeInclusive<u64> = 1000..=LEDGER_TTL_MS;
-/// The most attempts of one run. The pause between attempts doubles each time, so the pause before
-/// the tenth attempt already exceeds eight minutes.
+/// The maximum number of attempts of one run. The backoff doubles with each attempt, and already
+/// exceeds eight minutes before the tenth.
 const TASK_ATTEMPTS_MAX: u32 = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,9 +6,9 @@ use super::definition::Definition;
 use super::ledger::{LedgerOutcome, RunResult};
 use super::state::Task;
 
-/// A run counts as failing if, this long after its scheduled time, no attempt has been able to
-/// contact the program. Such a run will not recover by itself. Without this rule, the failure would
-/// show only much later, when the run is too late to start and enters the task's history.
+/// A run counts as failing if no attempt has reached the program this long after the scheduled
+/// time. Without this rule, the failure would show only much later, when the run is abandoned and
+/// recorded in the task's history.
 const PROGRAM_UNREACHED_MS: u64 = 60_000;
 /// A continuous task is restarted at once after a failure. It counts as failing after this many
 /// failures within [`RESTART_WINDOW_MS`].
@@ -19,9 +19,8 @@ const RESTART_WINDOW_MS: u64 = 10 * 60_000;
 /// for a service manager to restart the program.
 const RESTART_GRACE_MS: u64 = 30_000;
 
-/// Describes how a task's process exited. `note` is the text of the run's result. For a shell
-/// command run by `ringfort alone`, it begins with the exit status or signal number. Only that
-/// number is used. Returns `None` for any other note.
+/// Describes the exit status or signal number that `ringfort alone` puts at the start of a result's
+/// `note`. Returns `None` if the note begins with neither. The rest of the note is never quoted.
 fn describe_exit(note: &str) -> Option<String> {
     let number_after = |prefix| {
         note.strip_prefix(prefix)?

@@ -9,8 +9,8 @@ use crate::tasks::schedule::Ticks;
 use ringfort_base::codec;
 use ringfort_base::limits::{LEDGER_ROWS_IN_METADATA, TASK_TEXT_BYTES_MAX};
 
-/// The most rows per task that may wait to be copied into [`LEDGER_BUCKET`]. If that bucket is
-/// unwritable for long, further rows are merged into one summary row.
+/// If [`LEDGER_BUCKET`] stays unwritable, a task keeps this many of its oldest rows, and its latest
+/// `LEDGER_ROWS_IN_METADATA` rows. The rows in between are merged into one summary row.
 const LEDGER_ROWS_WAITING_MAX: usize = 50;
 
 /// The bucket of all ledgers. Users cannot create a bucket with this name, and the key-value API
@@ -24,7 +24,7 @@ pub const OUTPUT_SEPARATOR: &str = "\noutput:\n";
 const FORMAT_VERSION: u8 = 1;
 const CHECKSUM_TAG: &[u8] = b"ledger row";
 
-/// Stored: variants are appended, never reordered.
+/// This enum is persisted by variant index, so add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LedgerOutcome {
     Ok,
@@ -118,9 +118,8 @@ impl LedgerRows {
         &self.0
     }
 
-    /// The rows that will never change again, and so may be copied into [`LEDGER_BUCKET`]. These
-    /// are the first `LEDGER_ROWS_WAITING_MAX`, because `push` may still merge later rows into a
-    /// summary row.
+    /// The rows that will never change again, and so may be copied into [`LEDGER_BUCKET`]. Only the
+    /// first `LEDGER_ROWS_WAITING_MAX` qualify, because `push` may still merge later rows.
     pub fn final_rows(&self) -> impl Iterator<Item = &LedgerRow> {
         self.0.iter().take(LEDGER_ROWS_WAITING_MAX)
     }

@@ -74,8 +74,8 @@ impl std::fmt::Display for ProgramSession {
 /// The node or program that runs an attempt of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptHolder {
-    /// The node that runs the attempt, by calling the task's URL or app function. If a program runs
-    /// the attempt, this is the node that received the program's poll for work.
+    /// The node that calls the task's URL or app function, or that received the program's poll for
+    /// work.
     pub node_name: String,
     /// The program's session, or `None` if the node itself runs the attempt.
     pub session: Option<ProgramSession>,

@@ -10,12 +10,11 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
-/// The most cron ticks in one [`Ticks`] series. (A series becomes one row of a task's history.) The
-/// scheduler computes cron ticks one by one and handles no heartbeats meanwhile, so a series must
-/// not be too long.
+/// The maximum number of cron ticks in one [`Ticks`] series, which is one row of a task's history.
+/// The limit bounds how long the scheduler handles no heartbeats while it enumerates the ticks.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
-/// Stored: variants are appended, never reordered.
+/// This enum is persisted by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Schedule {
     /// Ticks are the multiples of the interval since 1970.
@@ -76,7 +75,7 @@ impl Schedule {
     }
 
     /// Returns the ticks from `first_ms` up to and including `now_ms`. `first_ms` must itself be a
-    /// tick.
+    /// tick. For a cron schedule, returns at most `TICKS_PER_ROW_MAX` ticks.
     pub fn due_ticks(&self, first_ms: u64, now_ms: u64) -> Ticks {
         self.due_ticks_except_latest(first_ms, self.next_tick_after(now_ms).unwrap_or(now_ms))
     }

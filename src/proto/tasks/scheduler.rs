@@ -49,9 +49,10 @@ const TAKEOVER_GRACE_MS: u64 = 1000;
 /// A node's request to the scheduler. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskRequest {
-    /// Requests an attempt for `holder` to run. While a program's long poll waits, its node repeats
-    /// this request with `is_repeated` set. A repeat does not count as a heartbeat, because the
-    /// program may have died meanwhile.
+    /// Requests an attempt for `holder` to run.
+    ///
+    /// During a program's long poll, the node repeats this request with `is_repeated` set. A repeat
+    /// does not count as a heartbeat, because the program may have died meanwhile.
     TakeAttempt {
         name: String,
         holder: AttemptHolder,
@@ -144,17 +145,16 @@ pub struct Scheduler {
     /// Whether there was an earlier leader. If so, some live programs may not have sent a heartbeat
     /// to this leader yet.
     had_earlier_leader: bool,
-    /// `(start, latest activity)` of the current period of uninterrupted leadership, in monotonic
-    /// time. The leader has missed no heartbeat in this period.
+    /// The start and the latest moment of the current period of uninterrupted leadership, in
+    /// monotonic time. The leader has missed no heartbeat in this period.
     active_period_ms: Option<(u64, u64)>,
     timers: BTreeMap<String, TaskTimers>,
     programs: ProgramTable,
     /// The ids of the sessions that the scheduler has decided to retire. They get no further lease,
     /// even if the `Retire` command is lost.
     retiring_sessions: BTreeSet<u64>,
-    /// The current second and the attempts started in it, to enforce `TASK_STARTS_PER_S_MAX`. Each
-    /// start is identified by its task's revision before the start. That revision is unique,
-    /// because all tasks use one revision counter and each start raises it.
+    /// The current second and the attempts started in it, to enforce `TASK_STARTS_PER_S_MAX`. A
+    /// start is identified by the task's revision before it, which is unique across all tasks.
     starts_this_second: (u64, BTreeSet<u64>),
 }
 
@@ -646,10 +646,9 @@ impl TaskTimers {
                 Decision::NextAttempt { holder },
             ),
             (Some(Run { last_attempt, .. }), _) => {
-                // Back off only if the latest attempt ran and failed. Retry at once if it could not
-                // start the work, for example because the task's URL was unreachable. An attempt
-                // that did not start is never stored in `last_attempt`, so the tokens compared here
-                // differ in that case.
+                // Back off only if the latest attempt ran and failed, which is the case if
+                // `last_attempt` has the task's current fencing token. An attempt that could not
+                // start the work is not stored in `last_attempt`, and is retried at once.
                 let failed_attempt = last_attempt
                     .as_ref()
                     .filter(|ended_attempt| ended_attempt.fence == task.fence);
@@ -788,10 +787,9 @@ impl TaskTimers {
             return Some(Decision::RewindCursor);
         }
 
-        // The cursor was rewound after a backward clock jump, and the clock has now jumped forward
-        // again. Restore the cursor from before the rewind: skipping an empty series of ticks at
-        // `cursor_ms` moves the cursor there. Do so at once, because a second rewind would
-        // overwrite the saved cursor.
+        // Undo a rewind of the cursor if the clock has jumped forward again. This cannot wait,
+        // because a second rewind would overwrite the saved cursor. Skipping zero ticks at
+        // `cursor_ms` moves the cursor there.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";

@@ -30,8 +30,8 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_POLL_DELAY_MS_MAX};
 use ringfort_base::shared::Shared;
 
-/// The most tasks in a cluster. At the shortest interval (10 s), this many tasks start 20 attempts
-/// per second, which is the scheduler's limit.
+/// The maximum number of tasks in a cluster. At the shortest interval (10 s), this many tasks start
+/// 20 attempts per second, which is the scheduler's limit.
 const TASKS_MAX: usize = 200;
 
 /// The amount by which fencing tokens are raised when the latest tokens may have been lost. It
@@ -108,7 +108,9 @@ pub struct Run {
     pub result: RunResult,
 }
 
-/// A change of the tasks. Stored in the Raft log: variants are appended, never reordered.
+/// A change of the tasks.
+///
+/// The Raft log stores this enum by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskCommand {
     /// Creates or changes a task. Its next fencing token is above `fence_floor`.
@@ -140,7 +142,9 @@ pub enum TaskCommand {
     },
 }
 
-/// A change of one task. It is stored, so variants are appended, never reordered.
+/// A change of one task.
+///
+/// The Raft log stores this enum by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskChange {
     Pause,
@@ -169,7 +173,9 @@ pub enum TaskChange {
     },
 }
 
-/// What the scheduler decides. Stored: variants are appended, never reordered.
+/// What the scheduler decides.
+///
+/// The Raft log stores this enum by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
     /// Starts the first attempt of a run.
@@ -318,9 +324,8 @@ impl Tasks {
     /// [`TaskChange::RunNow`] would be refused.
     pub(crate) fn queue_run(&mut self, name: &str, at_ms: u64) -> Result<Applied, TaskError> {
         let mut task = self.find(name)?.clone();
-        // Make the request time an odd number of milliseconds, so that it never equals a tick
-        // (always a whole second). The time must also differ from the time of the last handled
-        // request, or this request would count as handled.
+        // An odd number of milliseconds never equals a tick, which is a whole second. The time must
+        // also differ from `handled_request_ms`, or this request would count as handled.
         task.requested_ms = if at_ms | 1 == task.handled_request_ms {
             task.handled_request_ms + 2
         } else {
@@ -528,9 +533,9 @@ impl Task {
             return None;
         }
 
-        // Had the clock advanced gradually, every tick before `cursor_before_rewind_ms` would have
-        // been handled by now. So the clock has jumped if such a tick is still unhandled. It also
-        // counts as a jump if the clock is past that time by more than the allowed start delay.
+        // Assume a jump if the clock is past the old cursor by more than the allowed start delay.
+        // Also assume one if a tick before the old cursor is still unhandled, because a gradually
+        // advancing clock would have reached that tick first.
         let has_clock_jumped = now_ms
             > self.cursor_before_rewind_ms + self.definition.start_delay_ms_max
             || self
@@ -541,16 +546,15 @@ impl Task {
         has_clock_jumped.then_some(self.cursor_before_rewind_ms)
     }
 
-    /// Whether the cursor must move back to the present, because the clocks have stepped back. A
-    /// cursor in the future makes upcoming ticks count as already handled.
+    /// Whether the cursor must move back to the present, because the clocks have stepped back. Left
+    /// in the future, the cursor would make upcoming ticks count as already handled.
     ///
     /// The task cannot know whether the old or the new time is right, so the size of the step
     /// decides.
     /// - Up to `CLOCK_STEP_MS_MAX`: never rewind.
     /// - Above `CURSOR_AHEAD_MS_MAX`: always rewind.
-    /// - In between: rewind only if the next tick would be lost. That is the case if the cursor is
-    ///   at or past the tick, but neither the current run nor a recent ledger row is a run of that
-    ///   tick.
+    /// - In between: rewind only if the cursor covers the next tick and that tick has not run,
+    ///   according to the current run and the recent ledger rows.
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
         let is_blocked = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_recently(tick_ms);

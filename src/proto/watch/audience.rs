@@ -9,18 +9,19 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum total size of the retained events.
 const EVENT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How long an event is retained for clients that have not read it.
+/// How long an event is retained, unless `EVENT_BYTES_MAX` evicts it sooner.
 const EVENT_RETENTION_MS: u64 = 60_000;
 /// A prefix is retained this long after its last client leaves, so that a client can reconnect
 /// without a reset.
 pub const LINGER_MS: u64 = 15_000;
 
-/// The most prefixes that are retained without a client. This many use about 20 MiB. Beyond this
-/// limit, a prefix is dropped as soon as its last client leaves. That client gets a reset when it
+/// The maximum number of prefixes retained without a client, which take about 20 MiB. At this
+/// limit, a prefix is dropped as soon as its last client leaves, so that client gets a reset if it
 /// reconnects.
 const LINGERING_PREFIXES_MAX: usize = 16_384;
 
-/// What a client gets next. The client passes the number back as its `last_seen_number`.
+/// The next message for a client, with the event number that the client then passes as
+/// `last_seen_number`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NextEvent<E> {
     Reset(u64),

@@ -17,8 +17,8 @@ pub(super) const KEY_OVERHEAD_BYTES: usize = 48;
 /// The maximum number of keys in one response. This many keys fit into one network message, even if
 /// every key has the maximum length.
 const PAGE_KEYS_MAX: usize = 1024;
-/// A poller (a polling node) is removed after this long without a poll. Its next poll reports a gap
-/// ([`FeedPage::has_gap`]).
+/// A poller (a polling node) is removed after this long without a poll. The feed then stops
+/// retaining keys for it, so its next poll may report a gap ([`FeedPage::has_gap`]).
 pub const POLLER_LEASE_MS: u64 = 30_000;
 /// How long a poll waits for a change. The poll's response also serves as the polled node's
 /// heartbeat.

@@ -11,7 +11,7 @@ const COUNTER_BITS: u32 = 12;
 
 /// Keys stay in ascending order if the clock steps back by up to this much. After a larger step,
 /// the keys restart from the new time. Without this limit, a node whose clock was once far ahead
-/// would keep using future timestamps. Its keys would then sort after all other nodes' keys.
+/// would keep generating keys that sort after those of all other nodes.
 pub const STEP_BACK_MS_MAX: u64 = dates::AHEAD_MS_MAX;
 
 /// Generates one node's keys in ascending order.
@@ -70,9 +70,8 @@ pub fn key_for_idempotent_append(idempotency_key: &[u8], operation_id: &[u8]) ->
         .map(u128::from_be_bytes)
         .filter(|bits| format_uuid(*bits, 7).replace('-', "") == hex_digits);
 
-    // If the idempotency key is a version 7 UUID, the generated key starts with that UUID, and so
-    // sorts by time. A hash of `operation_id` follows. Two callers who choose the same UUID
-    // therefore do not overwrite each other's values.
+    // A version 7 UUID is kept as the start of the key, so that the key sorts by time. The hash
+    // suffix prevents two callers who choose the same UUID from overwriting each other's values.
     match uuid {
         Some(bits) => format!(
             "{}-{}",

@@ -30,9 +30,8 @@ const RESET_INTERVAL_MS: u64 = 5000;
 /// reset is cheaper than reading them all.
 const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
 const CONCURRENT_READS_MAX: usize = 128;
-/// The last-read cache avoids a second read when several owners report the same change. It has two
-/// generations, each with up to this many keys. When the young generation is full, it replaces the
-/// old one.
+/// The capacity of each of the two generations of `Tracker::last_reads`. When the young generation
+/// is full, it replaces the old one.
 const LAST_READS_PER_GENERATION: usize = 8192;
 /// How often the driver calls [`Tracker::tick`].
 pub const TICK_MS: u64 = 250;
@@ -71,9 +70,9 @@ struct LastRead {
     /// If the read found no object, the causal context that an owner reported for the key's
     /// deletion. Otherwise empty.
     ///
-    /// A deleted key has no object in a strong (linearizable) bucket, or once its tombstone is
-    /// purged. `read_context` is then empty, so only this field distinguishes one deletion from the
-    /// next.
+    /// A read finds no object for a deleted key if the bucket is strongly consistent or the
+    /// tombstone is purged. `read_context` is then empty, so only this field distinguishes one
+    /// deletion from the next.
     deletion_context: Context,
 }
 
@@ -102,7 +101,8 @@ pub struct Tracker {
     deferred_keys: BTreeSet<Blob>,
     /// The reads in progress, each with the reporting owner whose copy it must include.
     reads_in_flight: BTreeMap<Blob, (PendingRead, Option<NodeId>)>,
-    /// The last-read cache: the young generation, then the old one.
+    /// A cache that avoids a second read when several owners report the same change. It holds the
+    /// young generation, then the old one.
     last_reads: [BTreeMap<Blob, LastRead>; 2],
     started_at_ms: u64,
     last_reset_ms: Option<u64>,
@@ -391,9 +391,9 @@ impl Tracker {
         let mut has_changed = false;
         let has_new_reports = self.pending_reads.contains_key(key);
         if let Some(read_context) = read_context {
-            // A forced read may have no reporting owner. Such a read produces no event, so it must
-            // not be cached: a later report of the change would be dropped as a duplicate, and no
-            // client would be notified.
+            // Cache the read only if it has a reporter. A forced read without one produces no
+            // event. If it were cached, a later report of the change would be dropped as a
+            // duplicate, and no client would be notified.
             if let Some((_, reported_context)) = pending_read
                 .reports
                 .iter()

@@ -17,9 +17,8 @@ const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long [`VersionClock`] extrapolates its cached time before it reads the nodes' clocks again.
 const VERSION_CLOCK_REFRESH_MS: u64 = 50;
 
-/// The clock that timestamps new versions of values. It caches the time, and advances it with the
-/// monotonic clock. So a jump of this node's wall clock between two refreshes does not affect the
-/// timestamps.
+/// The clock that timestamps new versions of values. Between refreshes it advances with the
+/// monotonic clock, so a jump of this node's wall clock does not affect it.
 #[derive(Default)]
 pub(super) struct VersionClock {
     /// The difference between the cached time and the monotonic clock, in wrapping arithmetic.
@@ -124,8 +123,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// An upper bound of the cluster's time. If the local clock is wrong, this node knows the time
-    /// only from its peers' reports. The bound then includes the delay of those reports.
+    /// An upper bound of the cluster's time. If the local clock disagrees with the cluster's time,
+    /// the bound adds `REPORT_DELAY_MS_MAX`, because the time is then known only from the peers'
+    /// delayed reports.
     pub fn latest_time_ms(&self) -> u64 {
         let local_ms = WallTime::now().as_millis();
         let time_ms = self.time_or_local().latest_ms();
@@ -137,8 +137,8 @@ impl Cluster {
     }
 
     /// How far this node's clock may be behind the cluster's time. Add the result to any expiry
-    /// time that was computed from the local clock. Without that correction, the cluster's time
-    /// would reach the expiry time too early.
+    /// time computed from the local clock, which would otherwise be too early in the cluster's
+    /// time.
     pub fn local_clock_lag_ms(&self) -> u64 {
         match self.time() {
             Some(time) if time.uncertainty_ms > 0 => {
@@ -149,8 +149,8 @@ impl Cluster {
     }
 
     /// Whether this node knows the clocks of all data-owning nodes, or has given up waiting for
-    /// them. It gives up `TASK_POLL_DELAY_MS_MAX` after its start. So work that waits for this
-    /// check proceeds even if most nodes are unreachable.
+    /// them. It gives up once it has run for `TASK_POLL_DELAY_MS_MAX`, so that unreachable nodes
+    /// cannot block the caller forever.
     pub fn has_waited_for_clocks(&self) -> bool {
         if time::millis(self.started_at.elapsed()) > TASK_POLL_DELAY_MS_MAX {
             return true;

@@ -1,9 +1,9 @@
 //! Chooses which node does work that any node could do. Examples of such work are replicating to
 //! another cluster, and running the deployed app's stateful objects, timers and jobs.
 //!
-//! A node is *fit* if it is up and serving, has no `Impairment`, and is not drained (taken out of
-//! client traffic by an operator). An unfit node is chosen only if no fit node is left. It still
-//! votes in Raft and responds to requests.
+//! A node is *fit* if it is up and serving, has no `Impairment`, and is neither drained nor
+//! stopping. An unfit node is chosen only if no fit node is left, but it still votes in Raft and
+//! responds to requests.
 
 use std::sync::atomic::Ordering;
 
@@ -38,7 +38,7 @@ impl Cluster {
         self.impairments.load(Ordering::Relaxed) != 0
     }
 
-    /// Whether a node is up and serving, and neither impaired nor drained.
+    /// Whether a node is up and serving, and is not impaired, drained or stopping.
     pub fn is_fit(&self, node: NodeId) -> bool {
         if node == self.identity.node {
             return !self.is_impaired() && self.is_serving() && !self.is_draining_or_stopping();

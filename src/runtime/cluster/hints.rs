@@ -1,8 +1,11 @@
 //! Hinted handoff. A *hint* records that another owner (replica) of a key has missed a write, so
-//! that the key can be sent when that owner returns. The hints for each node form a queue of
-//! segments on disk (`store::hints`). Only the first and the last segment are in memory. If a hint
-//! is lost or dropped, anti-entropy repair still delivers its key. A hint never counts towards a
-//! quorum.
+//! that the key can be sent when that owner returns.
+//!
+//! The hints for each node form a queue of segments on disk (`store::hints`). Only the first and
+//! the last segment are in memory.
+//!
+//! If a hint is lost or dropped, anti-entropy repair still delivers its key. A hint never counts
+//! towards a quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,8 +26,9 @@ const OPEN_SEGMENT_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
 /// No more hints are saved once the hints for all nodes together reach this size. That is 34
 /// million keys of 24 bytes, or three days at 111 writes a second.
 const DISK_BYTES_MAX: u64 = 1 << 30;
-/// Hints whose delivery fails are moved to the end of the queue, up to this many per segment. If
-/// more fail, the receiving node probably refuses everything, so the same segment is retried.
+/// The maximum number of a segment's undelivered hints that are moved to the end of the queue. If
+/// more are left, the receiving node probably refuses everything, so the segment is retried
+/// instead.
 const REQUEUED_HINTS_MAX: usize = 1000;
 
 /// The last segment of a queue, to which new hints are appended.
@@ -163,7 +167,7 @@ impl Hints {
             .any(|queue| !queue.open.unsaved_keys.is_empty())
     }
 
-    /// Appends new hints to their files. Blocks.
+    /// Appends new hints to their files, unless `DISK_BYTES_MAX` is reached. Does blocking I/O.
     pub fn save(&self) {
         let files = self.files.lock();
         if self.undelivered_bytes() >= DISK_BYTES_MAX {
@@ -195,9 +199,10 @@ impl Hints {
         }
     }
 
-    /// Moves the failed hints of a node's current segment to the end of the queue, and loads the
-    /// next segment. Does neither if more than `REQUEUED_HINTS_MAX` hints have failed. Returns the
-    /// number of hints to deliver, or `None` if the queue is empty. Blocks.
+    /// Moves the undelivered hints of a node's first segment to the end of the queue, and loads the
+    /// next segment. Does neither if more than `REQUEUED_HINTS_MAX` are undelivered.
+    ///
+    /// Returns the number of loaded hints, or `None` if the queue is empty. Does blocking I/O.
     pub fn load_next_segment(&self, node: NodeId) -> Option<usize> {
         let files = self.files.lock();
         let mut queues = self.queues.lock();
@@ -269,7 +274,7 @@ impl Hints {
     }
 
     /// Prepares for shutdown: moves the hints that are being delivered to the end of their queues,
-    /// and saves all queues. Blocks.
+    /// and saves all queues. Does blocking I/O.
     pub fn close(&self) {
         for HintQueue { head, open, .. } in self.queues.lock().values_mut() {
             for key in head.drain(..) {
@@ -279,7 +284,7 @@ impl Hints {
         self.save();
     }
 
-    /// Drops the hints for a node that has left the cluster permanently. Blocks.
+    /// Drops the hints for a node that has left the cluster permanently. Does blocking I/O.
     pub fn remove_node(&self, node: NodeId) {
         let files = self.files.lock();
         let Some(queue) = self.queues.lock().remove(&node) else {

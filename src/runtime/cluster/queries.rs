@@ -38,7 +38,7 @@ pub struct Unanswered {
     pub why: String,
 }
 
-/// Why a peer gave no response to a [`DiagnosisQuery`].
+/// Why a peer gave no usable response to a [`DiagnosisQuery`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
     #[error("it is down")]
@@ -132,7 +132,7 @@ impl Cluster {
     }
 
     /// Sends a query to all other members at once, and decodes their JSON responses. Returns the
-    /// responses, beginning with `local_response`, and the machines that did not respond.
+    /// responses, beginning with `local_response`, and the machines that gave no usable response.
     pub async fn query_all<T: DeserializeOwned>(
         self: &Arc<Self>,
         query: DiagnosisQuery,

@@ -106,8 +106,8 @@ impl Cluster {
             .collect()
     }
 
-    /// The nodes that are not reported to operators as down: the live nodes and the [arriving
-    /// nodes](Self::arriving_nodes). For routing and planning, use [`Self::live_nodes`] instead.
+    /// The live nodes and the [arriving nodes](Self::arriving_nodes). Use this set to decide which
+    /// nodes to report as down. For routing and planning, use [`Self::live_nodes`].
     pub fn live_or_arriving(&self) -> BTreeSet<NodeId> {
         &self.live_nodes() | &self.arriving_nodes()
     }
@@ -141,9 +141,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the peers that this node cannot reach, but only if it needs them for a quorum. That
-    /// is the case if the live nodes form a quorum, and the reachable nodes do not. Clients should
-    /// then use another node.
+    /// Returns the peers that this node cannot reach, if the live nodes form a quorum but the
+    /// reachable ones do not. Clients should then use another node. Otherwise returns an empty set.
     pub fn needed_unreachable_nodes(&self) -> BTreeSet<NodeId> {
         let unreachable_nodes = self.unreachable_nodes();
         let state = self.control.state();

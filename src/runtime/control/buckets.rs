@@ -70,8 +70,8 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // `base_state` is a snapshot of the cluster metadata on which the caller's change is
-        // conditional. Such a caller handles conflicts itself, so skip the retry loop below.
+        // A caller with a `base_state` already makes conditional changes and handles conflicts
+        // itself, so it needs no retries by `Self::edit`.
         if caller.base_state.is_some() {
             self.raft.catch_up().await?;
             return self.try_put_bucket(caller, name, options).await;

@@ -1,6 +1,5 @@
-//! Coalesces catch-up queries, so that they cannot flood the Raft leader. A catch-up query fetches
-//! the latest metadata from the leader. For example, each client request for an unknown bucket
-//! needs one.
+//! Coalesces catch-up queries, which fetch the latest metadata from the Raft leader. Without this,
+//! client requests for an unknown bucket could flood the leader, because each needs a query.
 //!
 //! Only one query runs at a time. Callers that arrive during a query wait, and share the next
 //! query. They cannot use the running query, because it may predate the change that they need.
@@ -19,9 +18,8 @@ pub(crate) struct CatchUpCoalescer {
 }
 
 impl CatchUpCoalescer {
-    /// Returns once a query that started after this call has finished, successfully or not. An
-    /// older query may predate the change that the caller needs. Runs `query` only if no other
-    /// caller has completed such a fresh query.
+    /// Returns once a query that started after this call has finished, successfully or not. Runs
+    /// `query` unless another caller finishes such a query first.
     pub(crate) async fn wait_for_fresh_query(&self, query: impl Future<Output = ()>) {
         let seq_at_call = self.last_started_seq.load(Ordering::Acquire);
         let mut last_finished_seq = self.last_finished_seq.lock().await;

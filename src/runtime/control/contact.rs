@@ -1,8 +1,9 @@
 //! Checks that this node has had recent contact with the Raft group, which replicates users and
 //! tokens. Operator and admin actions require such contact. Without the check, a revoked token
-//! would keep working on a node that is cut off from the cluster. The machine's owner, who uses the
-//! local control socket, is exempt. Other requests need no contact, and are refused only if the
-//! node is no longer a member.
+//! would keep working on a node that is cut off from the cluster.
+//!
+//! Requests on the local control socket are exempt. Actions that need neither operator nor admin
+//! rights are refused only if the node is no longer a member.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -58,8 +59,7 @@ impl Control {
             return None;
         }
 
-        // The Raft group measures the age with a clock that stops during a suspend, so the length
-        // of a recent suspend is added.
+        // Add the length of a recent suspend, because the Raft group's clock stops during one.
         let age = self
             .raft
             .contact_age()

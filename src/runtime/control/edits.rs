@@ -58,7 +58,7 @@ impl Control {
         }
     }
 
-    /// The last manual edit of a key, if the audit log still has its entry.
+    /// The last `ManualEditKind::EditValue` of a key, if the audit log still has its entry.
     pub fn last_manual_edit(&self, bucket: &str, key: &Key) -> Option<ManualEdit> {
         let record = AuditAction::EditValue
             .on_resource(ResourceKind::Bucket, bucket)

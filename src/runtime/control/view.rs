@@ -41,15 +41,15 @@ pub struct View {
     /// The members that own a partition.
     pub(crate) owners: BTreeSet<NodeId>,
     buckets: BTreeMap<BucketId, BucketInfo>,
-    /// The hash of each bucket's name, for [`Self::idempotency_scope`]. A bucket that was created
-    /// before these hashes were introduced has no entry.
+    /// The hash of each user bucket's name, for [`Self::idempotency_scope`]. Buckets with an id
+    /// below `first_bucket_scoped_by_name` have no entry.
     name_hashes: HashMap<BucketId, u64>,
     /// Buckets that are replicated with a second site (another cluster).
     linked_buckets: BTreeSet<BucketId>,
     /// Buckets that refuse requests because their restore is unfinished.
     restoring_buckets: BTreeSet<String>,
-    /// Maps the name of each mirror bucket to the name of its source. A mirror bucket is kept equal
-    /// to a file by a scheduled import, called a source.
+    /// Maps the name of each bucket that mirrors a file to the name of the source (scheduled
+    /// import) that writes it.
     mirror_sources: BTreeMap<String, String>,
     /// The change log of each bucket that has one. Change logs feed sinks, which deliver changes to
     /// other systems.
@@ -57,12 +57,11 @@ pub struct View {
 }
 
 impl View {
-    /// Builds the successor of this view. `required_index` stays the same if the change does not
-    /// affect data requests.
+    /// Builds the successor of this view. If the change does not affect data requests,
+    /// `required_index` stays the same, so that peers need not wait for the change.
     ///
-    /// Peers then need not wait for that change. The wait can be long: suppose that the Raft leader
-    /// dies after telling only this node that the change is committed. The peers then cannot apply
-    /// the change until the next election.
+    /// Such a wait could last until the next election, if the Raft leader dies after telling only
+    /// this node that the change is committed.
     pub fn successor(&self, index: u64, state: Arc<State>) -> Self {
         // Make the comparison below ignore the parts that do not affect data requests, by copying
         // them from the new state.
@@ -76,8 +75,8 @@ impl View {
         old_state.sections.session_audit = state.sections.session_audit.clone();
         old_state.sections.operations = state.sections.operations.clone();
         old_state.sections.backup_histories = state.sections.backup_histories.clone();
-        // A node must know that a backup chain has begun before it takes part in the chain's
-        // snapshot. It may lag behind the chain's progress.
+        // Ignore the progress of backup chains, but not a change in which chains exist. A node must
+        // know of a chain before it takes part in the chain's snapshot.
         let chains = &state.sections.backup_chains;
         if old_state
             .sections
@@ -190,9 +189,9 @@ impl View {
     /// Returns the namespace of an `Idempotency-Key`. It consists of the bucket and the key that is
     /// written.
     ///
-    /// The bucket is identified by the hash of its name, so that a second site (another cluster)
-    /// recognises a retry. Buckets that were created before this scheme are still identified by id.
-    /// Changing their namespace would make a retried write look new, so it would apply twice.
+    /// The bucket is identified by the hash of its name, so that a linked cluster recognises a
+    /// retry. Older buckets, which are not in `name_hashes`, keep using their id. If their
+    /// namespace changed, a retried write would look new and apply twice.
     pub fn idempotency_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name_hash) => [&name_hash.to_le_bytes(), key.user_key()].concat(),

@@ -1,7 +1,9 @@
 //! Fault injection that simulates the passing of months, for tests. The keyword `age=SECONDS` in
-//! the fault-injection file sets the elapsed time. This module advances the wall clock and the time
-//! since boot together. If only the wall clock advanced, the node would detect a clock jump, and
-//! would remove no expired values for days. Timeouts and leases still use the real time.
+//! the fault-injection file sets the elapsed time.
+//!
+//! The wall clock and the time since boot advance together. If only the wall clock advanced, the
+//! node would detect a clock jump, and would remove no expired values for days. Timeouts and leases
+//! still use the real time.
 
 use std::path::Path;
 

@@ -1,5 +1,7 @@
-//! Fault injection (a *drill*) that causes real failures of the process or a part of it, to test
-//! crash reporting and failover. Keywords in the drill file select the failures. `KEYWORD@NODE`
+//! Fault injection that makes the process or a part of it fail, to test crash reporting and
+//! failover.
+//!
+//! Each node polls a fault-injection file, whose keywords select the failures. `KEYWORD@NODE`
 //! applies to one node, and `KEYWORD` applies to every node that reads the file.
 
 use std::collections::BTreeSet;
@@ -14,10 +16,10 @@ use ringfort_base::cgroup::MemoryCgroup;
 use ringfort_base::id::NodeId;
 use ringfort_base::{exit, memory};
 
-/// The number of tasks that the `deadlock` drill blocks. The async runtime has fewer threads than
+/// The number of tasks that the `deadlock` keyword blocks. The async runtime has fewer threads than
 /// this, so every thread blocks.
 const BLOCKED_TASK_COUNT: usize = 1024;
-/// The size of each allocation in the `oom` drill.
+/// The size of each allocation for the `oom` keyword.
 const ALLOCATION_BYTES: usize = 4 * 1024 * 1024;
 
 static PANIC_IN_REQUEST: AtomicBool = AtomicBool::new(false);
@@ -55,7 +57,7 @@ const FAILURES_BY_KEYWORD: [(&str, DrillFailure); 10] = [
     ("exit1-always", DrillFailure::Loop),
 ];
 
-/// Triggers each failure once, when its keyword appears in the drill file.
+/// Triggers each failure once, when its keyword appears in the fault-injection file.
 pub(super) struct FailureTrigger {
     node: NodeId,
     /// The failures that the file named at the last poll.
@@ -92,7 +94,7 @@ fn named_failures(text: &str, node: NodeId) -> BTreeSet<DrillFailure> {
         .collect()
 }
 
-/// Called when a request begins. Panics if a drill has requested that.
+/// Called when a request begins. Panics once after `panic-request` is injected.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
 pub fn maybe_panic_in_request() {
     if take_flag(&PANIC_IN_REQUEST) {
@@ -100,7 +102,7 @@ pub fn maybe_panic_in_request() {
     }
 }
 
-/// Called when a chunk of a response body is sent. Panics if a drill has requested that.
+/// Called when a chunk of a response body is sent. Panics once after `panic-body` is injected.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
 pub fn maybe_panic_in_body() {
     if take_flag(&PANIC_IN_BODY) {
@@ -108,8 +110,8 @@ pub fn maybe_panic_in_body() {
     }
 }
 
-/// Called by the task that produces or forwards a body, for each chunk. Panics if a drill has
-/// requested that.
+/// Called by the task that produces or forwards a body, for each chunk. Panics once after
+/// `panic-feed` is injected.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
 pub fn maybe_panic_in_body_producer() {
     if take_flag(&PANIC_IN_BODY_PRODUCER) {

@@ -147,7 +147,7 @@ impl RequestExtremes {
     }
 
     /// The busiest keys, each with its estimated number of requests. A key may appear once for each
-    /// period. A key that was sampled only once is left out.
+    /// period. Keys with a sample count of one are left out.
     pub fn busiest_keys(&self) -> Vec<(BucketAndKey, u64)> {
         let counts_by_period = self.key_counts.lock();
         let repeated_keys = counts_by_period

@@ -1,5 +1,5 @@
-//! The settings for the *hub* (the vendor's server): check-ins, which are periodic status reports,
-//! and the time window in which upgrades may be installed.
+//! The settings for check-ins (periodic status reports) to the vendor's server, the *hub*, and for
+//! the time window in which upgrades may be installed.
 
 use std::time::Duration;
 

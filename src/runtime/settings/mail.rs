@@ -18,7 +18,8 @@ use ringfort_proto::secret::Secret;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MailOptions {
-    /// The URL of the SMTP relay, such as `smtp://HOST:PORT`. Its scheme selects the [`SmtpSecurity`].
+    /// The URL of the SMTP relay, such as `smtp://HOST:PORT`. Its scheme selects the
+    /// [`SmtpSecurity`].
     pub relay_url: String,
     pub user: String,
     password: Option<Password>,
@@ -29,9 +30,8 @@ pub struct MailOptions {
     /// The trusted certificate authorities, as PEM text or a file name. `None` uses the system's
     /// trust store.
     pub authorities: Option<String>,
-    /// Whether this machine ignores the cluster's `mail_ca`. If the machine used that setting, an
-    /// admin could impersonate the relay and steal the password in this machine's
-    /// `mail_password_file`.
+    /// Whether this machine ignores the cluster's `mail_ca`, with which an admin could impersonate
+    /// the relay and steal the password in this machine's `mail_password_file`.
     ignores_cluster_ca: bool,
     /// Whether to send a mail each Monday even if nothing is wrong. A missing weekly mail then
     /// shows that sending is broken.
@@ -152,8 +152,8 @@ impl MailOptions {
         } else {
             config.non_empty_value("mail_password_file")
         };
-        // For the same reason, ignore a cluster-wide certificate authority. It would let another
-        // server impersonate the relay.
+        // With a password file, also ignore a cluster-wide certificate authority, which would let
+        // an admin impersonate the relay.
         let ignores_cluster_ca = password_file.is_some() && config.is_set_by_cluster("mail_ca");
         let password = match password_file {
             Some(password_file) => Some(Password::File(password_file.into())),
@@ -204,7 +204,7 @@ impl MailOptions {
     }
 
     /// These options, addressed to the recipients of support bundles. Falls back to `mail_to` if no
-    /// support address is configured.
+    /// support address is configured. `None` if there is no recipient at all.
     pub fn for_bundles(&self, support: &SupportSettings) -> Option<Self> {
         let to = if support.mail_recipients.is_empty() {
             &self.to
@@ -236,7 +236,7 @@ impl MailOptions {
             .collect()
     }
 
-    /// The relay's password, if there is one. Blocks, because the password may be in a file.
+    /// The relay's password, if there is one. May do blocking I/O, to read the password file.
     pub fn password(&self) -> Result<Option<String>, MailError> {
         Ok(match &self.password {
             None => None,

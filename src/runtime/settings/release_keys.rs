@@ -47,7 +47,7 @@ fn read_key_entry(entry: &str) -> Result<VerifyingKey, ReleaseKeyError> {
     }
 }
 
-/// Reads a public key from a file. Blocks.
+/// Reads a public key from a file. Does blocking I/O.
 pub fn read_key_file(path: &Path) -> Result<VerifyingKey, ReleaseKeyError> {
     let path = path.to_owned();
     let bytes = match std::fs::read(&path) {
@@ -60,7 +60,8 @@ pub fn read_key_file(path: &Path) -> Result<VerifyingKey, ReleaseKeyError> {
     })
 }
 
-/// Returns the built-in keys and the configured keys. Unreadable keys are skipped. Blocks.
+/// Returns the built-in keys and the configured keys. Unreadable keys are skipped. Does blocking
+/// I/O.
 pub fn trusted_keys(entries: &[String]) -> Vec<VerifyingKey> {
     let built_in_files = BuiltInKeys::iter()
         .filter(|name| name.ends_with(".pub"))
@@ -77,7 +78,8 @@ pub fn trusted_keys(entries: &[String]) -> Vec<VerifyingKey> {
         .collect()
 }
 
-/// Replaces each path in a comma-separated list with the inline form of that file's key. Blocks.
+/// Replaces each path in a comma-separated list with the inline form of that file's key. Does
+/// blocking I/O.
 pub fn inline_key_files(key_list: &str) -> Result<String, ReleaseKeyError> {
     let entries = key_list
         .split(',')

@@ -1,7 +1,6 @@
-//! Keeps admins from stealing the secrets in the cluster's settings. The attack is to change a
-//! server, proxy or certificate authority (CA) setting, so that the secret is sent to the admin's
-//! own server. To prevent that, a secret is used only with the server, proxy and CA that were
-//! configured when the secret was set.
+//! Keeps admins from stealing the secrets in the cluster's settings. Without these checks, an admin
+//! could change a server, proxy or certificate authority (CA) setting so that a secret is sent to
+//! their own server. Such a change is therefore refused, or removes the secret.
 //!
 //! A machine's owner (a person with local access to it) is mostly exempt, because the owner can
 //! read the machine's disk anyway.
@@ -81,11 +80,11 @@ pub fn passwords_to_drop(
     dropped_settings
 }
 
-/// Whether the mail password must be removed along with `changes`. The password is removed if the
-/// mail server is replaced or unset, unless `changes` includes the password itself.
+/// Whether the mail password must be removed along with `changes`. Unless `changes` includes the
+/// password itself, it is removed if the mail server is replaced or unset.
 ///
-/// The same applies if an admin changes the server's CA, or sets the server for the first time.
-/// Even before that first time, the password may be in use with a server that is set only in a
+/// It is also removed if anyone but the machine's owner changes `mail_ca` or sets the first mail
+/// server. The latter counts because the password may already be in use with a server from a
 /// machine's configuration file.
 fn drops_mail_password(
     settings: &Settings,

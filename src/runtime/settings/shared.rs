@@ -79,10 +79,9 @@ fn unknown_setting_error(key: &str) -> NodeError {
 /// Returns the settings to include in a backup. Omits passwords, URLs that contain a secret,
 /// `hub_url` and `update_window`.
 ///
-/// `hub_url` is omitted, because a restored cluster must not report to the vendor under the
-/// original's identity. `update_window` (the time for automatic upgrades) is omitted, because a
-/// restored cluster does not know which releases were rolled back, and could install one of them
-/// again.
+/// With `hub_url`, a restored cluster would report to the vendor under the original's identity.
+/// With `update_window`, it could automatically install a release that the original had rolled
+/// back.
 pub fn settings_for_backup(state: &State) -> BTreeMap<String, String> {
     let settings = state
         .sections
@@ -166,9 +165,10 @@ impl Configuration {
         overrides.collect()
     }
 
-    /// Changes several settings atomically. An empty value removes a setting. Nothing changes if
-    /// any key or value is invalid. The call also fails if a key is in the group `GUARDS`, unless
-    /// the caller is the machine's owner (a person with local access).
+    /// Changes several settings atomically. An empty value removes a setting.
+    ///
+    /// Fails without a change if any key or value is invalid. Only the machine's owner may change a
+    /// key of the group `GUARDS`, or make a change that could reveal the secret in a stored URL.
     pub async fn set(
         &self,
         caller: &Caller,

@@ -46,7 +46,8 @@ impl SupportSettings {
     }
 }
 
-/// Updates the copy of the key in [`KEY_FILE`], or removes it if `key` is `None`. Blocks.
+/// Updates the copy of the key in [`KEY_FILE`], or removes it if `key` is `None`. Does blocking
+/// I/O.
 pub(crate) fn save_key(data_path: &Path, key: Option<&str>) -> Result<(), NodeError> {
     let path = data_path.join(KEY_FILE);
     if fs::read_to_string(&path).ok().as_deref() == key {
@@ -60,7 +61,7 @@ pub(crate) fn save_key(data_path: &Path, key: Option<&str>) -> Result<(), NodeEr
     result.map_err(NodeError::io("saving the vendor's key"))
 }
 
-/// Reads the local copy of `support_key`, for the rescue console. Blocks.
+/// Reads the local copy of `support_key`, for the rescue console. Does blocking I/O.
 pub fn read_saved_key(data_path: &Path) -> Option<AgeKey> {
     fs::read_to_string(data_path.join(KEY_FILE))
         .ok()?

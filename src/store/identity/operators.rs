@@ -1,8 +1,9 @@
-//! The file `identity/operators` holds the names, scopes and password hashes of operators. It lets
-//! them sign in to the rescue console, which runs when the node cannot start. The file is only an
-//! emergency copy of the cluster's replicated user list. The node rewrites the file whenever that
-//! list changes, but only while the node runs. So the file lacks any changes made since the node
-//! stopped. It holds no sessions, API tokens or device credentials.
+//! The file `identity/operators` lets operators sign in to the rescue console, which runs when the
+//! node cannot start. It holds their names, scopes and password hashes, but no sessions, API tokens
+//! or device credentials.
+//!
+//! A running node keeps the file in sync with the cluster's replicated user list. Changes made
+//! while the node is down are therefore missing from it.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -8,9 +8,9 @@
 //! | finish | new | | |
 //!
 //! A switch changes several files. The new files are first *staged*: written under temporary names.
-//! The switch is committed once both `ca-new.key` and `ca-old.pem` exist.
-//! [`complete_switch_and_lock`] then completes it with renames only, so a full disk cannot prevent
-//! a node from starting.
+//! The switch is committed once both `ca-new.key` and `ca-old.pem` exist. If it is interrupted
+//! after that, [`complete_switch_and_lock`] completes it. This only renames and removes files, so a
+//! node can start even on a full disk.
 
 use std::path::Path;
 use std::{fs, io};
@@ -148,8 +148,8 @@ pub fn find(
         .map(Redacted::new))
 }
 
-/// Performs one step of the replacement. Returns false, and changes nothing, if this node lacks the
-/// new authority. The node must then [`receive`] it first.
+/// Performs one step of the replacement, or cancels it. Returns false if the step needs the new
+/// authority and this node lacks it. The node must then [`receive`] the authority and retry.
 pub fn perform_step(
     dir: &Path,
     authority_hash: [u8; 32],

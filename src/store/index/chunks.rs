@@ -1,7 +1,8 @@
-//! The storage index: an LSM tree plus append-only *chunk files*. Users' files are split into large
-//! objects called *chunks*. In the buckets that hold chunks, each large object is stored in a chunk
-//! file, and the tree stores only a pointer to it. Compactions then move only a few bytes per chunk
-//! (key-value separation, as in Lu 2016, "WiscKey"; see ADR 45).
+//! The storage index: an LSM tree with key-value separation, as in Lu 2016, "WiscKey". See ADR 45.
+//!
+//! Uploaded files are split into large objects called *chunks*. These are stored in append-only
+//! *chunk files*, and the tree stores only a pointer to each. Compactions therefore move only a few
+//! bytes per chunk. Buckets that hold no uploaded files keep all their objects in the tree.
 //!
 //! - The chunk files are synced before a memtable is sealed (closed for flushing), so no table
 //!   points to bytes that a crash can lose.
@@ -48,14 +49,13 @@ struct ChunkWriter {
     appender: Appender,
     /// The buckets whose large objects are stored in chunk files, each with its garbage.
     garbage_by_bucket: BTreeMap<BucketId, BucketGarbage>,
-    /// The bytes in chunk files that the last batch of changes made obsolete. After the batch, the
-    /// caller reports all obsolete bytes to [`Index::add_garbage`]. That method subtracts this
-    /// amount, to count only the garbage in the tree.
+    /// The bytes in chunk files that the last batch of changes made obsolete.
+    /// [`Index::add_garbage`] subtracts them from its argument, because they are not in the tree.
     replaced_chunk_bytes: u64,
-    /// Files whose live objects garbage collection has copied elsewhere. The files cannot be
-    /// deleted yet, because the new pointers may be only in the memtable. Sealing the memtable
-    /// moves the files to `sealed_obsolete_files`. They are deleted once that memtable is flushed.
+    /// Files that garbage collection has emptied of live objects. They cannot be deleted yet,
+    /// because the pointers to the new copies may be only in the memtable.
     obsolete_files: Vec<FileId>,
+    /// Obsolete files whose memtable is sealed. They are deleted once that memtable is flushed.
     sealed_obsolete_files: Vec<FileId>,
     /// The error of a failed fsync. An fsync is never retried, so all later writes fail with this
     /// error.
@@ -66,9 +66,8 @@ struct ChunkWriter {
 #[derive(Default)]
 struct BucketGarbage {
     garbage_bytes: u64,
-    /// Whether `garbage_bytes` is reliable. If false, the bucket needs a garbage collection, which
-    /// scans it. The flag is false after startup, after a failed read of a replaced entry, and
-    /// while large objects may be in the tree.
+    /// Whether `garbage_bytes` is reliable. If false, the bucket needs a garbage collection. The
+    /// flag starts as false, and is cleared if reading a replaced entry or appending a chunk fails.
     is_measured: bool,
 }
 

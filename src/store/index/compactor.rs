@@ -1,8 +1,8 @@
-//! The compactor: the thread that writes the tables of the storage index, an LSM tree. It flushes
-//! memtables, and runs *merges*. A merge is an ordinary compaction, or one step of a *reclaim
-//! pass*. Such a pass frees the space of *garbage* (removed and replaced values). The compactor
-//! replaces the worker thread of the LSM library fjall, which ignores free disk space and exits as
-//! soon as the disk is full.
+//! The thread that writes the tables of the storage index, an LSM tree. It replaces the worker
+//! thread of the library fjall, which ignores free disk space and exits when the disk is full.
+//!
+//! The thread flushes memtables and runs *merges*. A merge is an ordinary compaction, or one step
+//! of a *reclaim pass*. A reclaim pass frees the space of *garbage*: removed and replaced values.
 //!
 //! If a merge reads a damaged table, merges are suspended until that table is replaced. Flushes
 //! continue.
@@ -176,9 +176,8 @@ fn has_tombstones(tables: &[Table]) -> bool {
     tables.iter().any(|table| table.tombstone_count() > 0)
 }
 
-/// Whether a merge failed because its input is damaged. `EIO` counts as damage, although it may
-/// come from writing the output. Such a write error is not hidden for long: the next flush fails
-/// too, and that ends the thread.
+/// Whether a merge failed because its input is damaged. `EIO` always counts as damage. If it came
+/// from writing the output instead, the next flush fails too, and ends the thread.
 fn is_damage(error: &lsm_tree::Error) -> bool {
     if let lsm_tree::Error::Io(error) = error {
         files::is_damage(error)
@@ -377,8 +376,8 @@ impl Worker {
                     index_bytes = total_file_bytes(&self.levels.tables()),
                     "the index reclaimed disk space"
                 );
-                // A small index can be rewritten in a single merge. This pass may have shrunk the
-                // index enough for that, so run another pass.
+                // The index may now be small enough to be rewritten in a single merge, which also
+                // drops its tombstones. So run another pass.
                 if total_file_bytes(&self.levels.tables())
                     < pass.index_bytes_at_start().min(MERGE_BYTES_MAX)
                 {

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! index/db                the LSM tree
-//! index/db/runs           the sequence numbers that backups may have seen
+//! index/db/runs           sequence numbers reserved for the cursors of incremental backups
 //! index/chunks            the large objects to which the tree points
 //! index/unreadable.json   the gaps: key ranges that may be lost (`crate::gaps`)
 //! index/damaged           damaged tables, kept for inspection
@@ -67,16 +67,17 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
 
 /// Opens the index under `dir`, and salvages what is damaged. `checkpoint_group` is the number of
 /// the first commit group (batch of records) that the journal will replay, or `None` if unknown.
-/// Fails with `Corrupt` only if no table is left. [`replace_missing`] can then create an empty
-/// index.
+///
+/// Fails with `Corrupt` if the repairs fail. That normally means that no table is left, in which
+/// case [`replace_missing`] can create an empty index.
 pub fn open(dir: &Path, checkpoint_group: Option<u64>) -> Result<OpenIndex, IndexError> {
     finish_legacy_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
     let mut repairer = Repairer::new(dir, &gaps);
 
-    // A salvage first records its lost key ranges as unverified gaps, and then installs the new
-    // manifest (the list of tables). So an unverified gap can mean that a salvage was interrupted,
-    // and that the manifest still lists damaged tables.
+    // A salvage records its lost key ranges as unverified gaps before it installs the new manifest
+    // (the list of tables). If such gaps exist, a salvage may have been interrupted between these
+    // steps, so the manifest may still list damaged tables.
     let must_check_all_tables = is_check_requested(dir) || !gaps.unverified_partitions().is_empty();
     let manifest = repairer.read_or_rebuild_manifest(checkpoint_group)?;
     if must_check_all_tables {
@@ -274,10 +275,11 @@ impl<'a> Repairer<'a> {
     }
 }
 
-/// Reads the manifest. Fails with `Corrupt` if it is damaged or outdated. The manifest is outdated
-/// if it omits a table that is newer than all listed tables, and that holds only writes from before
-/// the journal's checkpoint. The journal does not replay those writes, so using the manifest would
-/// lose them.
+/// Reads the manifest. Fails with `Corrupt` if it is damaged or outdated.
+///
+/// The manifest is outdated if an unlisted table is newer than all listed tables, but not newer
+/// than the journal's checkpoint. Using it would lose that table's writes, because the journal does
+/// not replay them.
 fn read_up_to_date_manifest(
     keyspace_dir: &Path,
     checkpoint_group: Option<u64>,

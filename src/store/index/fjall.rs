@@ -2,18 +2,17 @@
 //! *engine*). Ringfort's own thread (module `compactor`) runs the flushes and *merges*
 //! (compactions). Reads and inserts use the module `view`, which avoids the engine's lock.
 //!
-//! Every open discards fjall's own journal. It is not needed, because every change is already in a
-//! table or will be replayed from Ringfort's journal. fjall's journal is also unsafe: in a test,
-//! one flipped bit in it silently lost records. Only the tables are trusted, because their
-//! checksums detect every flipped bit.
+//! fjall's own journal is discarded whenever the index is opened. Every change is either in a
+//! checksummed table, or is replayed from Ringfort's journal. fjall's journal is not trusted
+//! because, in a test, one flipped bit in it silently lost records.
 //!
 //! Without its journal, fjall restarts its sequence numbers at zero. So this module numbers the
 //! changes itself, starting above the highest number in the tables (ADR 5). This design relies on
 //! undocumented parts of fjall, so fjall's version is pinned.
 //!
-//! A keyspace (one tree of a fjall database) lists its tables in a manifest. This module verifies
-//! the manifests before fjall opens them. fjall would replace a missing manifest or keyspace with
-//! an empty one, and then delete all tables as unlisted.
+//! Each keyspace (one tree of a fjall database) lists its tables in a manifest. This module checks
+//! the manifests before fjall opens them. Without this check, fjall would replace a missing
+//! manifest or keyspace with an empty one, and then delete all tables as unlisted.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -228,7 +227,8 @@ impl FjallIndex {
         self.runs_file.runs()
     }
 
-    /// Returns the position of `seqno`, which stays valid across restarts. May write to disk.
+    /// Converts `seqno` to a backup cursor position that stays valid across restarts. May write to
+    /// disk.
     pub(crate) fn issue_position(&self, seqno: u64) -> Result<Position, IndexError> {
         self.runs_file.issue(seqno).map_err(|error| from_io(&error))
     }
@@ -359,9 +359,8 @@ impl FjallIndex {
         self.is_memtable_full(memtable_bytes)
     }
 
-    /// Whether a memtable of this size should be sealed. A merge holds the tree's lock while it
-    /// finishes, and sealing would block on that lock. So the size limit is doubled during that
-    /// time.
+    /// Whether a memtable of this size should be sealed. The limit is doubled while a merge is
+    /// finishing, because the merge then holds the tree's lock and sealing would block.
     fn is_memtable_full(&self, memtable_bytes: u64) -> bool {
         let limit_bytes = cache_size::scaled_for_tests(INDEX_MEMTABLE_BYTES);
         if self
@@ -375,9 +374,10 @@ impl FjallIndex {
         }
     }
 
-    /// Applies backpressure: waits while flushes or merges are behind. Returns the memtable for the
-    /// next changes. fjall's insert methods include such backpressure, but are not used because
-    /// they also write each change to fjall's journal.
+    /// Waits while flushes or merges are behind, and returns the memtable for the next changes.
+    ///
+    /// This replaces the backpressure of fjall's insert methods. The index avoids those methods,
+    /// because they write each change to fjall's journal.
     fn wait_for_write_capacity(&self) -> Result<Arc<Memtable>, IndexError> {
         loop {
             self.compactor.check_failure()?;
@@ -406,9 +406,10 @@ impl FjallIndex {
     }
 
     /// Waits until no sealed memtable is left. The sealed changes are then durable, because the
-    /// tree drops a memtable only after its tables are in the synced manifest. Waiting instead for
-    /// the newest change to appear in a table could hang: that change may be a tombstone, which a
-    /// merge can drop between two polls.
+    /// tree drops a memtable only after its tables are in the synced manifest.
+    ///
+    /// Polling the tables for the newest change instead could hang. That change may be a tombstone,
+    /// which a merge can drop between two polls.
     fn poll_for_flush(&self, interval: Duration, deadline: Instant) -> Result<(), IndexError> {
         while self.views.current().sealed_memtable_count() > 0 {
             self.compactor.check_failure()?;

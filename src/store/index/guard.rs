@@ -1,8 +1,9 @@
-//! The compaction filter of the storage index, an LSM tree. It sees every entry of every merge
-//! (compaction), and has three tasks. It aborts a merge before the disk is full. When a single
-//! table is rewritten to free space, it drops the values that newer tables replace. And it syncs
-//! the new tables before the engine (lsm-tree) locks the tree, so that the lock is held more
-//! briefly.
+//! The compaction filter of the storage index. The *engine*, the library lsm-tree, calls it during
+//! every merge (compaction). The filter has three tasks:
+//!
+//! - Abort a merge before the disk is full.
+//! - When a single table is rewritten to free space, drop the values that newer tables replace.
+//! - Sync the new tables in advance, so that the engine holds the tree's lock for less time.
 
 use std::fs::File;
 use std::io;
@@ -117,8 +118,8 @@ struct GuardFilter {
 }
 
 impl GuardFilter {
-    /// Syncs the last table that the merge wrote. That need not be the newest table file, because
-    /// concurrent flushes add tables too. So this syncs the `SYNCED_FILES_MAX` newest files.
+    /// Syncs the `SYNCED_FILES_MAX` newest table files, to cover the merge's last table. Syncing
+    /// only the newest file would not be enough, because concurrent flushes add tables too.
     fn sync_output(&self) -> io::Result<()> {
         let keyspace_dir = self.dir.join(KEYSPACE_DIR);
         let newest_ids = manifest::table_file_ids(&keyspace_dir)?

@@ -1,8 +1,9 @@
 //! The operations that change the tables of the storage index: flushing memtables, merging
 //! (compacting) tables, and rewriting one table. The index is a leveled LSM tree, built on the
-//! library lsm-tree (the *engine*). Only the compactor's thread runs compactions, so the levels do
-//! not change between choosing a compaction and running it. During a long merge, a helper thread
-//! may add flushed tables to level 0. Every step leaves a valid tree on disk.
+//! library lsm-tree (the *engine*). Every step leaves a valid tree on disk.
+//!
+//! Only the compactor's thread runs compactions, so the levels do not change between choosing a
+//! compaction and starting it. While a long merge runs, a helper thread may flush to level 0.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,19 +27,18 @@ const LAST_LEVEL: u8 = 6;
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's default for the number of tables at which level 0 is compacted.
 const LEVEL_0_TABLES_MAX: usize = 4;
-/// While level 0 is small, its tables are merged with each other, and not into the next level.
-/// Level 0 counts as small if its size is below both [`LEVEL_0_SELF_MERGE_BYTES_MAX`] and
-/// `N / LEVEL_0_SHARE_DIVISOR`. N is the input size of a merge into the next level.
+/// Level 0 is merged into itself, not into the next level, while it is smaller than
+/// `input size of a merge into the next level / LEVEL_0_SHARE_DIVISOR`.
 const LEVEL_0_SHARE_DIVISOR: u64 = 8;
+/// Level 0 is merged into itself only while it is also smaller than this.
 const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
-/// The maximum input size of a merge that Ringfort plans. It does not limit the merges that the
-/// engine plans.
+/// The input size above which Ringfort avoids a merge, if it has an alternative. This does not
+/// apply to the merges that the engine plans.
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// During a long merge, a helper thread flushes the sealed memtables at this interval.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(500);
-/// The sequence number below which the engine may drop replaced versions of a key. The maximum lets
-/// it drop them all. That is safe: a read needs only the newest version, and a scan holds its own
-/// references to the tables.
+/// Lets the engine drop every replaced version of a key, whatever its sequence number. That is safe
+/// because a read needs only the newest version, and a scan holds its own references to the tables.
 const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,9 +167,8 @@ impl Levels {
             return self.drain_level_0(total_file_bytes(&level_0_tables));
         }
 
-        // Level 0 has reached its limit, and writes are blocked until this merge is done. So pass a
-        // size of 0, to attempt the merge even if disk space seems insufficient. If the merge
-        // fails, the index fails.
+        // Level 0 is at its limit, which blocks all writes. So understate its size as 0, to attempt
+        // the merge even if disk space seems short. If the merge fails, the index fails.
         match self.drain_level_0(0)? {
             CompactionOutcome::NoDiskSpace => {
                 Err(io::Error::from(io::ErrorKind::StorageFull).into())
@@ -184,9 +183,9 @@ impl Levels {
         self.compact_if_room(live_bytes, || self.with_background_flushes(merge))
     }
 
-    /// Merges level 0 into level N, the first non-empty level below it (or the last level, if all
-    /// are empty). If that merge would be too large and N > 2, merges into the empty level N - 1
-    /// instead. Tables that are flushed meanwhile stay in level 0.
+    /// Merges level 0 into the next used level, or into the last level if none is used. If that
+    /// merge would be too large, prefers the empty level just above. Tables that are flushed
+    /// meanwhile stay in level 0.
     pub(super) fn drain_level_0(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.level_tables(0).is_empty() {
             return Ok(CompactionOutcome::NothingToDo);
@@ -194,9 +193,8 @@ impl Levels {
 
         let next_used_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
         let merged_bytes = live_bytes + total_file_bytes(&self.level_tables(next_used_level));
-        // The `else` branch avoids a large merge by writing to the empty level
-        // `next_used_level - 1`. That level must be 2 or deeper. Level 0 is the input, and level 1
-        // may be the last empty level, which `rewrite_table` needs.
+        // If `next_used_level <= 2`, there is no empty level to spare, because `rewrite_table`
+        // needs one.
         if next_used_level <= 2
             || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
         {
@@ -213,12 +211,13 @@ impl Levels {
     /// Rewrites one table without the values that newer tables replace or remove. Level 0 must be
     /// empty.
     ///
-    /// The engine has no call for this, and its strategy trait cannot be implemented outside its
-    /// crate. So this function makes the leveled strategy choose the table. It empties the level
-    /// above the table, and places a *marker table* there, with a single entry for one of the
-    /// table's keys. In the level below the marker, only the table to rewrite overlaps it. The
-    /// strategy therefore merges just these two, and the [`CompactionGuard`] drops the replaced
-    /// values during that merge.
+    /// The engine has no call for this, and allows no custom strategy. So this function makes the
+    /// leveled strategy choose the table:
+    ///
+    /// 1. Empty the level above the table.
+    /// 2. Put a *marker table* there, with a single entry for one of the table's keys.
+    /// 3. Merge that level into the next. Only the table to rewrite overlaps the marker, so only
+    ///    these two are merged. The [`CompactionGuard`] drops the replaced values meanwhile.
     pub(super) fn rewrite_table(&self, id: TableId, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.merge_leftover_marker()? == CompactionOutcome::NoDiskSpace {
             return Ok(CompactionOutcome::NoDiskSpace);
@@ -366,10 +365,11 @@ impl Levels {
         result
     }
 
-    /// Runs `merge` (a merge or a table scan) while a second thread flushes memtables. A merge of
-    /// deep levels can take a minute. A journal checkpoint waits for a flush, so delaying flushes
-    /// that long would stall the index. `merge` must not write to level 0: its output would count
-    /// as newer than the tables flushed meanwhile, and would hide their values.
+    /// Runs a merge or a table scan while a second thread flushes memtables. Without that thread, a
+    /// journal checkpoint would wait for its flush until the merge ends, which can take a minute.
+    ///
+    /// `merge` must not write to level 0. Its output would count as newer than the tables flushed
+    /// meanwhile, and would hide their values.
     pub(super) fn with_background_flushes<T>(
         &self,
         merge: impl FnOnce() -> Result<T>,

@@ -2,10 +2,11 @@
 //! 0.4.0. Those releases did not split the Bloom filter and the block index of a table into small
 //! blocks ("partitions").
 //!
-//! The data directories of those releases differ in three other ways, which need no migration here
-//! because ordinary repairs handle them. A peer certificate without the node's name is reissued.
-//! Outdated Merkle trees are rebuilt. Chunks of uploaded files are moved out of the LSM tree by the
-//! garbage collector.
+//! Ordinary repairs, outside this module, handle the other differences of those releases:
+//!
+//! - A peer certificate without the node's name is reissued.
+//! - Outdated Merkle trees are rebuilt.
+//! - The garbage collector moves the chunks of uploaded files out of the LSM tree.
 
 use std::fs::File;
 use std::io;
@@ -25,12 +26,11 @@ pub(super) fn has_current_settings(stored_options: &KeyspaceCreateOptions) -> bo
             == current_options.filter_block_partitioning_policy
 }
 
-/// Replaces the stored settings of a closed index. The LSM library fjall stores the settings when
-/// it creates a keyspace (a tree), and has no call to change them. So this function creates an
-/// empty template database with the current settings. It then atomically swaps the template's
-/// settings directory with the index's. Existing tables stay readable, because each describes its
-/// own layout. Compactions convert them to the new layout over time.
+/// Replaces the stored settings of a closed index. Existing tables stay readable, because each
+/// describes its own layout. Compactions convert them to the new layout over time.
 pub(super) fn replace_settings(dir: &Path) -> io::Result<()> {
+    // fjall has no call to change stored settings. So create an empty database with the current
+    // settings, and atomically swap its settings directory with the index's.
     let template_dir = settings::create_template(dir)?;
     renameat_with(
         CWD,

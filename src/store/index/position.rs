@@ -1,8 +1,9 @@
 //! Defines the index entry that records how much of the journal (the write-ahead log) is in the
 //! index's tables. The entry is the last change before each flush, so it becomes durable together
-//! with the changes that it describes. A starting node uses the entry to detect that the index or
-//! the journal was restored from an older copy. A repair uses the entry to skip the commit groups
-//! (batches of journal records) that are already in the tables.
+//! with the changes that it describes. It has two uses:
+//!
+//! - Startup detects that the index or the journal was restored from an older copy.
+//! - A repair skips the commit groups (batches of journal records) that are already in the tables.
 //!
 //! The entry's key is `END_OF_KEYS`, which no scan includes.
 
@@ -19,9 +20,8 @@ const CHECKSUM_TAG: &[u8] = b"position";
 pub struct IndexPosition {
     /// The number of the first commit group that may be missing from the tables.
     pub next_group: u64,
-    /// The secondary indexes on fields have their own LSM tree. This is the version of that tree's
-    /// manifest (list of tables) at the last checkpoint. If the version on disk is lower, that tree
-    /// was replaced with an older copy.
+    /// The manifest version, at the last checkpoint, of the separate LSM tree that holds the
+    /// secondary indexes. If the version on disk is lower, that tree is an older copy.
     pub fields_manifest_version: u64,
 }
 

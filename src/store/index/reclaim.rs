@@ -20,7 +20,8 @@ const GARBAGE_BYTES_MIN: u64 = 1024 * 1024;
 const GARBAGE_DIVISOR: u64 = 10;
 /// Replaces [`GARBAGE_DIVISOR`] while the disk is short of space.
 const LOW_SPACE_GARBAGE_DIVISOR: u64 = 100;
-/// An index with at most this much live data is rewritten in a single merge.
+/// An index with at most this much live data is rewritten in a single merge, unless its total size
+/// exceeds `MERGE_BYTES_MAX`.
 const SMALL_INDEX_BYTES: u64 = 64 * 1024 * 1024;
 /// The approximate bytes that a table stores for an entry besides its key and value.
 const ENTRY_OVERHEAD_BYTES: u64 = 8;
@@ -34,9 +35,8 @@ struct Garbage {
     tombstone_bytes: u64,
 }
 
-/// Whether there is enough new garbage to start a pass. A table is rewritten at 10% garbage (see
-/// [`GARBAGE_DIVISOR`]), but a pass starts at 5% of the whole index. Garbage is spread unevenly, so
-/// some tables may have reached 10% by then.
+/// Whether there is enough new garbage to start a pass. Half the share that [`GARBAGE_DIVISOR`]
+/// sets is enough: garbage is spread unevenly, so some tables may already have the full share.
 pub(super) fn is_worth_measuring(garbage_bytes: u64, index_bytes: u64) -> bool {
     garbage_bytes >= GARBAGE_BYTES_MIN.max(index_bytes / GARBAGE_DIVISOR / 2)
 }

@@ -1,6 +1,8 @@
-//! The file `runs` in the index's directory. It keeps the index's sequence numbers meaningful
-//! across restarts, for the cursors of backups. See [`Runs`] for the rules. The file exists only
-//! once a position has been issued.
+//! The file `runs` keeps a restarted index from reusing sequence numbers that an incremental backup
+//! has already seen. A *run* is the time from opening the index to closing it. A backup's cursor
+//! holds a *position*: a run's id and a sequence number. See [`Runs`] for the rules.
+//!
+//! The file is created when the first position is issued.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -23,8 +25,8 @@ pub(super) struct RunsFile {
 }
 
 impl RunsFile {
-    /// Starts a new run. A damaged file counts as missing. That is safe: all earlier positions are
-    /// then unknown, so the next increment lists every key.
+    /// Starts a new run. An unreadable file counts as missing. That is safe: all earlier positions
+    /// are then unknown, so the next incremental backup lists every key.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let path = dir.join(FILE_NAME);
         let runs = match fs::read(&path) {

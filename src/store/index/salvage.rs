@@ -3,12 +3,13 @@
 //! readers until the caller installs the new manifest (the list of tables), so a salvage can be
 //! interrupted and repeated.
 //!
-//! A lost entry may have replaced a value in an older table, and that value must not reappear. So
-//! the salvage lists the older tables' keys in the lost range, and looks up each in the damaged
-//! table's Bloom filter. On a match, the new table stores an empty value for the key, which hides
-//! the older value. An empty value has no valid checksum, so reads report the key as damaged. If
-//! the damaged table cannot be opened, its Bloom filter is unavailable, and the range is reported
-//! as [possibly outdated](LostRange::may_be_outdated).
+//! A lost entry may have replaced a value in an older table, and that value must not reappear. The
+//! damaged table's Bloom filter shows which keys were probably lost. The new table hides each such
+//! key's older value with an empty value. An empty value has no valid checksum, so reads report the
+//! key as damaged.
+//!
+//! If the damaged table does not open, its Bloom filter is unavailable. Older values in the lost
+//! range then stay visible, and are reported as [possibly outdated](LostRange::may_be_outdated).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -275,9 +276,8 @@ struct DamageContext<'a> {
 }
 
 impl DamageContext<'_> {
-    /// Whether a block's entries appear to belong to this table. The check is needed because
-    /// `blocks::read_pieces` searches for the next block header after a damaged one. That search
-    /// could mistake the bytes of a stored value for a block.
+    /// Whether a block's entries appear to belong to this table. After a damaged block header,
+    /// `blocks::read_pieces` searches for the next one, and may mistake a stored value for a block.
     fn is_plausible(&self, entries: &[InternalValue], next_key_min: &[u8]) -> bool {
         let (Some(first_entry), Some(last_entry)) = (entries.first(), entries.last()) else {
             return false;
@@ -297,10 +297,7 @@ impl DamageContext<'_> {
     /// Handles a hole (an unreadable part of the table) that spans `keys`. Returns the lost range,
     /// or `None` if the range is empty.
     ///
-    /// The lost entries may have replaced values in older tables. To hide those outdated values,
-    /// this method writes an empty value for each key that was probably in the hole. Finding such
-    /// keys needs the damaged table's Bloom filter. If the table does not open, nothing is written.
-    /// The range is then marked `may_be_outdated` if older tables have entries in it.
+    /// Writes an empty value to hide each older value that a lost entry probably replaced.
     fn handle_hole(
         &self,
         keys: Range<Vec<u8>>,
@@ -316,6 +313,7 @@ impl DamageContext<'_> {
             .older_tables
             .iter()
             .flat_map(|table| table.range(range.clone()));
+        // Without the table's Bloom filter, the replaced values cannot be identified and hidden.
         let Some(table) = self.table else {
             let may_be_outdated = older_entries.next().is_some();
             return Ok(Some(LostRange {

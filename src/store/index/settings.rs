@@ -14,9 +14,9 @@ use crate::data_dir::sync_parent;
 /// filters and block indexes, which need about 2 MiB for a million small keys. Values are cached by
 /// the kernel's page cache, which takes all free memory.
 const CACHE_DIVISOR: u64 = 512;
-/// On a machine with little memory, the block cache gets a larger share:
-/// `memory size / SMALL_CACHE_DIVISOR`, up to this limit. Such a machine has a small page cache,
-/// from which compactions evict the Bloom filters. So the filters must fit in the block cache.
+/// On a machine with little memory, the block cache gets `memory size / SMALL_CACHE_DIVISOR`, up to
+/// this limit. The Bloom filters must fit in the block cache there, because compactions evict them
+/// from the small page cache.
 const SMALL_CACHE_BYTES_MAX: u64 = 64 << 20;
 const SMALL_CACHE_DIVISOR: u64 = 16;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
@@ -36,11 +36,11 @@ pub(super) fn cache_bytes(memory_bytes: Option<u64>) -> u64 {
         .clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
 }
 
-/// The options of the index's keyspace (fjall's term for a tree). Bloom filters and block indexes
-/// are partitioned into small blocks. An unpartitioned filter or index can reach 3 MB, which is too
-/// large for a shard of the block cache. Every lookup would then read it from the file again. The
-/// tables of level 0 are partitioned too, because they can move to deeper levels without being
-/// rewritten.
+/// The options of the index's keyspace (fjall's term for a tree).
+///
+/// Bloom filters and block indexes are partitioned into small blocks. Otherwise one could reach
+/// 3 MB, too large for a shard of the block cache, and every lookup would reread it from the file.
+/// This includes level 0, whose tables can move to deeper levels without being rewritten.
 pub(super) fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(UNREACHABLE_MEMTABLE_BYTES)
@@ -58,9 +58,8 @@ pub(super) fn recreate_engine_files(dir: &Path) -> io::Result<()> {
         fs::remove_dir_all(dir.join(KEYSPACE_NAMES_DIR))?;
     }
 
-    // Restore `KEYSPACE_NAMES_DIR` last, so that an interrupted repair is repeated: the index
-    // refuses to open while that directory is missing. (It must refuse, because fjall would not
-    // find the keyspace's name, and would delete the keyspace.)
+    // Restore `KEYSPACE_NAMES_DIR` last. Without that directory fjall would delete the keyspace, so
+    // the index refuses to open, and an interrupted repair is repeated.
     for name in [LOCK_FILE, VERSION_FILE, KEYSPACE_NAMES_DIR] {
         let path = dir.join(name);
         fs::rename(template_dir.join(name), &path)?;

@@ -1,6 +1,6 @@
-//! A snapshot of the storage index's LSM tree. Besides ranges and single keys, it can list the
-//! entries that changed since a sequence number. That listing reads only the memtables and the
-//! tables that hold a newer entry (ADR 58).
+//! A snapshot of the storage index's LSM tree. It can read keys and ranges, and list the entries
+//! that changed since a sequence number. A listing skips the memtables and tables that hold no such
+//! entry (ADR 58).
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::index::view::View;
 use crate::index::{END_OF_KEYS, IndexError, ScanVisitor};
 use crate::journal::writer::RecordBytes;
 
-/// A listing reports its progress after this many unchanged entries of a table.
+/// To report its progress, a listing returns one in this many entries of a table even if unchanged.
 const ENTRIES_PER_PROGRESS: usize = 4096;
 
 type Source = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + Send>;
@@ -21,9 +21,9 @@ type Source = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + Send>;
 /// memory.
 pub struct TreeSnapshot {
     view: Arc<View>,
-    /// The snapshot sees the changes below this number.
+    /// The snapshot sees the tree's changes with a sequence number below this limit.
     seqno_limit: SeqNo,
-    /// Changes that the tree does not have yet. They are numbered `seqno_limit`.
+    /// Changes that the tree does not have yet. All have the sequence number `seqno_limit`.
     pending: Arc<Memtable>,
 }
 
@@ -109,8 +109,8 @@ impl TreeSnapshot {
     }
 }
 
-/// Reads a table past the block cache. Returns its entries from `since` on, and a sample of the
-/// older entries, which shows how far the listing has come.
+/// Returns a table's entries whose sequence number is at least `since`, bypassing the block cache.
+/// Also returns a sample of the older entries, so that the listing can report its progress.
 fn newer_entries(table: &Table, since: SeqNo) -> Source {
     let entries = match table.scan() {
         Ok(entries) => entries,
@@ -132,7 +132,7 @@ pub struct ChangeListing {
 pub struct ListedEntry {
     pub key: RecordBytes,
     /// The sequence number and the new object. `None` if the key is unchanged or was removed from
-    /// the index. Such an entry only reports progress, so that a caller can bound its time.
+    /// the index. Such an entry only reports progress, so that the caller can stop at a deadline.
     pub change: Option<(u64, RecordBytes)>,
 }
 
@@ -146,7 +146,7 @@ impl Iterator for ChangeListing {
                 Err(error) => return Some(Err(from_lsm(&error))),
             };
 
-            // The merge returns the newest version of a key first.
+            // `Merger` yields a key's newest version first, so skip its other versions.
             let key = entry.key.user_key.clone();
             if self.last_key.as_ref() == Some(&key) || *key == END_OF_KEYS {
                 continue;

@@ -53,9 +53,9 @@ impl TableCheck {
         self.manifest_entry.id
     }
 
-    /// Reads and hashes the next `PAGE_BYTES` of the file. Returns the number of bytes read, and
-    /// `Some(self)` for the next call. At the end of the file, compares the checksum and returns
-    /// `None` instead of `self`. Fails with `Corrupt` if the file is damaged.
+    /// Hashes the next `PAGE_BYTES` of the file. Returns the number of bytes read and the check to
+    /// continue with, which is `None` once the whole file is verified. Fails with `Corrupt` if the
+    /// file is damaged.
     pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
         let page = read_uncached(&self.path, self.offset, PAGE_BYTES).map_err(|error| {
             match Errno::from_io_error(&error) {

@@ -3,8 +3,8 @@
 //!
 //! At the end of a merge (compaction), the library lsm-tree holds the tree's lock while it syncs
 //! the last table and the manifest. Its own reads and inserts all take that lock, so on a slow disk
-//! they would stall every request. To avoid that, a thread publishes a [`View`] after each flush,
-//! merge or memtable rotation. Readers and inserts use that view, and never take the lock.
+//! they would stall every request. So reads and inserts use a [`View`] instead. Each flush, merge
+//! and memtable rotation publishes a new view.
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ pub(super) type Entries = Box<dyn DoubleEndedIterator<Item = Result<InternalValu
 /// lsm-tree does not export.
 type RangeScan = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries + Send + Sync>;
 
-/// The memtables and tables of a tree at one moment. A view keeps the table files from being
-/// deleted. A view also sees later inserts, but only those made before its active memtable is
-/// sealed (closed to writes, and queued for a flush).
+/// The set of memtables and tables that a tree had at one moment. A view keeps the table files from
+/// being deleted. It is not a snapshot: its active memtable keeps receiving inserts until that
+/// memtable is sealed (closed to writes, and queued for a flush).
 pub(super) struct View {
     pub active_memtable: Arc<Memtable>,
     /// The sealed memtables, the newest first.

@@ -18,9 +18,8 @@ pub struct Segment<F> {
     pub number: u64,
     /// The size of the file in bytes.
     pub size_bytes: u64,
-    /// The offset up to which the file has been filled with zeros. The disk blocks after it are
-    /// only reserved. The first sync of a reserved block is slower, because it also writes file
-    /// system metadata.
+    /// The end of the range that was filled with zeros in advance. The disk blocks after it were
+    /// only reserved, so their first sync must also write file system metadata.
     pub filled_end_offset: u64,
     pub file: F,
 }
@@ -28,13 +27,13 @@ pub struct Segment<F> {
 /// How a new segment is filled with zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FillMethod {
-    /// Zeros are written page by page. Larger writes make Linux cache the file in large folios
-    /// (runs of pages), and every sync of a small group then writes a whole folio. In a
-    /// measurement, large folios quadrupled the bytes written.
+    /// Zeros are written page by page, which suits small groups. Larger writes would make Linux
+    /// cache the file in large folios (runs of pages). Each sync would then write a whole folio,
+    /// which quadrupled the bytes written in a measurement.
     Pages,
-    /// Zeros are written in folio-sized pieces, which halves the CPU time to create a segment. This
-    /// suits a busy journal, whose groups fill whole folios anyway. Reusing old segment files would
-    /// not be faster than this.
+    /// Zeros are written in folio-sized pieces, which halves the CPU time to create a segment, and
+    /// is as fast as reusing old segment files. This suits a busy journal, whose groups fill whole
+    /// folios anyway.
     Folios,
     /// The blocks are only reserved, and no zeros are written. This suits large groups: writing
     /// zeros first would double the bytes written, and would barely speed up their syncs.
@@ -88,15 +87,14 @@ pub struct Log<D: Disk> {
     pub(super) consecutive_small_groups: u32,
 }
 
-/// Overwrites that must wait while the disk is full. Even an overwrite can need space: a
-/// copy-on-write file system allocates new blocks for each write. This applies to btrfs, to ZFS,
-/// and to any file that shares its blocks with a snapshot.
+/// Overwrites that must wait while the disk is full. Even an overwrite needs new blocks under
+/// copy-on-write: on btrfs, on ZFS, and in any file that shares its blocks with a snapshot.
 #[derive(Debug)]
 pub(super) struct PendingWrites {
     /// The bytes from the write position up to this offset hold a torn group, and must be zeroed.
     pub(super) zero_end_offset: u64,
-    /// After an unclean shutdown, the current segment's bytes up to the end of the last group. They
-    /// are written again, because they may be only in the page cache.
+    /// The current segment's bytes up to the end of the last group, if recovery found an unclean
+    /// shutdown. They are written again, because they may be only in the page cache.
     pub(super) bytes_to_rewrite: Vec<u8>,
     /// The superblock as recovery read it. `Some` if the superblock's file has yet to be rewritten
     /// after opening (see `superblock::write_after_open`).
@@ -374,10 +372,9 @@ impl<D: Disk> Log<D> {
         );
         self.fill_ahead(body_len, end.offset)?;
 
-        // Do not write the group's trailing zeros, because the segment already holds zeros there.
-        // Writing them would be unsafe: if the write failed after the last nonzero byte, the group
-        // on disk would be complete. Recovery would then replay a group that was reported as
-        // failed.
+        // Skip the group's trailing zeros, which the segment already holds. Otherwise a write that
+        // failed within those zeros would leave a complete group on disk, and recovery would replay
+        // a group that was reported as failed.
         let len = format::len_without_trailing_zeros(&bytes);
         if let Err(source) = disk::write_all_at(
             &self.current_segment.file,
@@ -473,17 +470,19 @@ impl<D: Disk> Log<D> {
     }
 
     /// Records a checkpoint (the position where replay starts), and removes the segments before it.
-    /// Everything before `checkpoint` must be durable elsewhere, such as in the store's LSM tree,
-    /// because it is no longer replayed. A position at or before the current checkpoint is ignored.
-    /// If only an idle mark follows the position, the checkpoint is placed after the mark. An `Io`
+    /// All earlier records must be durable elsewhere, such as in the store's LSM tree. An `Io`
     /// error means that only the removal failed.
+    ///
+    /// A position at or before the current checkpoint is ignored. If only an idle mark follows the
+    /// position, the checkpoint is placed after the mark.
     pub fn checkpoint(&mut self, checkpoint: Position) -> Result<(), JournalError> {
         let unneeded_segments = self.record_checkpoint(checkpoint)?;
         self.remove_segments(unneeded_segments)
     }
 
     /// The first half of [`Log::checkpoint`]. Returns the numbers of the segments that are no
-    /// longer needed. After `NoSpace` nothing was recorded. After `Poisoned` the process must exit.
+    /// longer needed. After `NoSpace` the previous checkpoint stays in effect. After `Poisoned` the
+    /// process must exit.
     pub fn record_checkpoint(&mut self, checkpoint: Position) -> Result<Range<u64>, JournalError> {
         if checkpoint.group_number <= self.superblock.checkpoint.group_number {
             return Ok(0..0);

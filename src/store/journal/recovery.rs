@@ -122,9 +122,9 @@ pub fn open<D: Disk>(
         Ok(()) => scan.remove_segments_before(superblock.checkpoint.segment_number)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
-            // There is no space to rewrite the segment, so only sync it. That persists any data
-            // that a killed process left in the page cache. But the kernel does not retry pages
-            // whose earlier sync failed, so those pages stay at risk until the rewrite.
+            // There is no space to rewrite the segment, so only sync what a killed process left in
+            // the page cache. Pages whose earlier sync failed stay at risk until the rewrite,
+            // because the kernel does not write them again.
             log.current_segment
                 .file
                 .sync_data()
@@ -399,9 +399,8 @@ impl<D: Disk> SegmentScan<'_, D> {
             .then_some(group)
     }
 
-    /// Whether a segment exists and was in use, as opposed to a preallocated spare. A spare is
-    /// empty and is always the last segment. An empty segment with a successor was thus in use: an
-    /// earlier recovery truncated its first group.
+    /// Whether a segment exists and is not a preallocated spare. Only an empty last segment counts
+    /// as a spare. Any other segment can be empty too, if a recovery truncated its first group.
     fn was_in_use(&self, number: u64) -> Result<bool, JournalError> {
         if !self.segment_numbers.contains(&number) {
             return Ok(false);

@@ -96,9 +96,8 @@ fn read_segment(
     let mut previous_end = format::SEGMENT_HEADER_BYTES;
 
     for (offset, header) in recovery::group_headers(tag, bytes, 0) {
-        // If bytes lie between the previous group and this header, they belong to a group whose
-        // header is damaged. They may span several groups. All their records are stored under the
-        // number of the group just before this one.
+        // Any bytes between the previous group and this header belong to one or more groups with
+        // damaged headers. Store their records under the group number that precedes this header's.
         if let Some(body) = bytes.get(previous_end + format::GROUP_HEADER_BYTES..offset)
             && header.group_number > 1
             && !groups.contains_key(&(header.group_number - 1))
@@ -147,9 +146,8 @@ fn declared_segment_size(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(24..)?.first_chunk()?))
 }
 
-/// Reads the journal's tag from the segment's first group header. Falls back to the segment header
-/// if that group header is damaged. The fallback is not verified. A wrong tag is harmless, because
-/// no group matches it.
+/// Reads the journal's tag from the segment's first group header. If that is invalid, takes the tag
+/// from the segment header, unverified. A wrong tag is harmless, because no group matches it.
 fn read_segment_tag(bytes: &[u8]) -> Option<u64> {
     let u64_at = |offset: usize| Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?));
     let first_group_bytes = bytes.get(format::SEGMENT_HEADER_BYTES..)?;

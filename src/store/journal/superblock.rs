@@ -1,8 +1,9 @@
 //! The superblock records the node that owns the journal, where replay starts, and the last durable
 //! group (batch of records). Its file holds two copies, in slots of 4 KiB. The slots are written
-//! and synced one after the other, so one is always intact. Old journal segments are removed only
-//! after both slots are written, even during recovery. So neither slot refers to a removed segment,
-//! and the journal can be opened from either slot alone.
+//! and synced one after the other, so one is always intact.
+//!
+//! Either slot alone is enough to open the journal, because old segment files are removed only
+//! after both slots are written.
 //!
 //! ```text
 //! slot = "RFSUPR01" · `Superblock` as postcard · zeros · CRC32C of the first 4092 bytes
@@ -76,9 +77,10 @@ pub fn create<D: Disk>(disk: &D, superblock: &Superblock) -> Result<D::File, Jou
     Ok(file)
 }
 
-/// Writes and syncs slot `first_slot`, then the other slot. The other slot must be intact before
-/// the call. After an error, at least one slot is intact, and `first_slot` is set to the slot that
-/// failed. For a file that was just opened, use [`write_after_open`].
+/// Writes and syncs slot `first_slot`, then the other slot, which must be intact before the call.
+/// After an error, `first_slot` names the slot that failed, and the other is intact.
+///
+/// For a file that was just opened, use [`write_after_open`].
 pub fn write<F: DiskFile>(
     file: &F,
     first_slot: &mut u64,
@@ -91,17 +93,15 @@ pub fn write<F: DiskFile>(
     Ok(())
 }
 
-/// Like [`write()`], for a file that was just opened. Its slots may differ, or one may be damaged.
-/// After a failed sync, a slot may also be intact only in the page cache.
-///
-/// First, `stored.slot` is rewritten with its old content, to make that content durable. Then
-/// `superblock` is written to the other slot, and finally to `stored.slot`. At least one slot is
-/// always intact. The call may be retried after `NoSpace`.
+/// Like [`write()`], for a file that was just opened, whose slots may differ or include a damaged
+/// one. At least one slot is always intact. The call may be retried after `NoSpace`.
 pub fn write_after_open<F: DiskFile>(
     file: &F,
     stored: &StoredSuperblock,
     superblock: &Superblock,
 ) -> Result<(), JournalError> {
+    // First rewrite the intact slot unchanged. If an earlier process failed to sync that slot, its
+    // content may be only in the page cache.
     write_slot(file, stored.slot, &stored.superblock)?;
     write_slot(file, 1 - stored.slot, superblock)?;
     write_slot(file, stored.slot, superblock)

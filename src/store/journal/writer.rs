@@ -243,9 +243,8 @@ impl<D: Disk> Journal<D> {
         Ok(sequence)
     }
 
-    /// Runs `submit`, then wakes the writer once for all records that it queued. Use this when one
-    /// message carries many records. Without it, the writer could wake at the first record and sync
-    /// that record alone. `submit` must not use another journal, and must not wait for any journal.
+    /// Runs `submit` without waking the writer until the end, so that the records it queues can
+    /// share one sync. `submit` must not use another journal, and must not wait for any journal.
     pub fn batch_submissions<T>(&self, submit: impl FnOnce() -> T) -> T {
         IS_BATCHING.set(true);
         let result = panic::catch_unwind(AssertUnwindSafe(submit));

@@ -103,7 +103,8 @@ pub struct Page {
     /// Whether lines are missing because the segment with the requested position was already
     /// removed.
     pub has_missed_lines: bool,
-    /// The timestamp of the last line that was scanned or skipped, or 0.
+    /// How far the read got in time, or 0. For `read_page`, this is the timestamp of the last line
+    /// scanned or skipped. For a full page of `read_newest`, it is the page's lowest timestamp.
     pub reached_timestamp: u64,
     total_bytes: usize,
 }
@@ -192,8 +193,8 @@ impl Reader {
     /// Returns the lines with the highest timestamps, wherever they are in the log. After the clock
     /// was set back, these may not be the log's last lines.
     ///
-    /// Use this to page backward by time. The next page covers only timestamps below
-    /// [`Page::reached_timestamp`], so this page must not miss any newer line.
+    /// To page backward by time, call this again for the timestamps below
+    /// [`Page::reached_timestamp`].
     pub fn read_newest(&self, query: &PageQuery, filter: &dyn LineFilter) -> io::Result<Page> {
         let mut page = self.read_page(ReadFrom::Before(u64::MAX), query, filter)?;
         let mut end_position = page.next_position;

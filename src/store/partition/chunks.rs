@@ -2,7 +2,9 @@
 //! is an LSM tree. See [`crate::index::chunks`].
 //!
 //! A collection moves live chunks to other files, and updates their entries in the index. Other
-//! writes to the index are blocked during each update. Calls block unless noted.
+//! writes to the index wait during each update.
+//!
+//! The methods in this module are blocking unless noted.
 
 use std::collections::BTreeSet;
 

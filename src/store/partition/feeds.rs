@@ -1,6 +1,6 @@
-//! Maintains a change feed for each bucket that some node watches. A feed is an in-memory list of
-//! recently committed keys. Watching nodes poll it. If no bucket is watched, a commit costs only
-//! one atomic load.
+//! Maintains a change feed for each bucket that a watching node or a local consumer polls. A feed
+//! is an in-memory list of recently committed keys. If there are no feeds, this module adds only
+//! one atomic load to a commit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,8 +17,8 @@ use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::watch::feed::{Cursor, Feed};
 
-/// The maximum number of feeds that watchers may poll on this node. A feed does not count if it is
-/// read only locally, with `drain`.
+/// A watcher cannot start a new feed once this many feeds have watchers. Feeds whose only reader is
+/// `drain` do not count.
 const FEEDS_MAX: usize = 256;
 /// The node id under which [`Feeds::drain`] polls. No node has this id.
 const LOCAL_POLLER: NodeId = NodeId(u64::MAX);
@@ -94,7 +94,8 @@ impl Feeds {
     }
 
     /// Returns the next changed keys after the cursor, and starts the bucket's feed if needed.
-    /// Returns `None` if there are too many feeds.
+    /// Returns `None` if the feed cannot be started: `FEEDS_MAX` is reached, or the random number
+    /// generator fails.
     pub fn poll(
         &self,
         bucket: BucketId,

@@ -66,7 +66,7 @@ pub struct FieldIndexes {
     keys_to_recheck: Mutex<Vec<IndexKey>>,
     /// How many times an index was rebuilt because it lacked a row.
     missing_row_rebuilds: AtomicU64,
-    /// Why the tree was last discarded. Cleared when the rebuild completes.
+    /// The last error that caused or delayed a rebuild. Cleared when all indexes are built.
     failure: Mutex<Option<String>>,
 }
 

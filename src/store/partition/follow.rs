@@ -29,9 +29,9 @@ use ringfort_proto::kv::key::IndexKey;
 /// A checkpoint is taken after this many bytes of journal records, or of field index rows. This
 /// keeps replay to about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
-/// When writes pause, a checkpoint is normally taken only if at least this many bytes were written
-/// or freed. A smaller checkpoint is not worthwhile: the data is already durable in the journal,
-/// and flushing small tables wears the disk.
+/// A pause in the writes triggers a checkpoint if at least this many bytes were written or freed. A
+/// smaller checkpoint is not worthwhile: the data is already durable in the journal, and flushing
+/// small tables wears the disk. See `is_worth_a_checkpoint` for the exceptions.
 const WORTHWHILE_CHECKPOINT_BYTES: u64 = 1024 * 1024;
 /// The thread frees its memory after it has been idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,10 +40,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
 const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// Forces a checkpoint after this long, if deleted values occupy at least
-/// [`WORTHWHILE_CHECKPOINT_BYTES`]. Only a checkpoint frees their disk space. The other triggers
-/// can take days under a slow, steady stream of writes: the thread never becomes idle, and is slow
-/// to reach `CHECKPOINT_BYTES`.
+/// A checkpoint is due this long after the last one if deleted values occupy at least
+/// [`WORTHWHILE_CHECKPOINT_BYTES`], because only a checkpoint frees their disk space. Without this
+/// timer, a slow, steady stream of writes could delay the checkpoint for days.
 const REMOVAL_FLUSH_DELAY_MAX: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
@@ -326,9 +325,8 @@ pub(super) struct IndexWriter<I> {
     /// Whether changes were applied since memory was last freed.
     pub(super) has_memory_to_free: bool,
     pub(super) last_checkpoint_at: Instant,
-    /// True from startup until the first checkpoint. During that time, a pause in the writes
-    /// triggers a checkpoint even below `WORTHWHILE_CHECKPOINT_BYTES`. This checkpoint keeps the
-    /// next startup from replaying the same records again.
+    /// True from startup until the first checkpoint. That checkpoint is taken even below
+    /// `WORTHWHILE_CHECKPOINT_BYTES`, so that the next startup does not replay the same records.
     pub(super) needs_first_checkpoint: bool,
 }
 

@@ -1,10 +1,12 @@
 //! Merges another node's copy of a key into the local copy.
 //!
 //! Each partition has a purge floor: a counter that rises whenever tombstones are purged
-//! (permanently removed). The parameter `purge_floor` is the sender's floor at the time when it
-//! read its copy. A copy whose floor is below the local floor is refused. Its values may have been
-//! deleted after the sender read them, and their tombstones may already be purged. Merging the copy
-//! would then undo the deletion. See `proto::cluster::purge`.
+//! (permanently removed). The `purge_floor` parameters hold the floor that the sender had when it
+//! read its copy. See `proto::cluster::purge`.
+//!
+//! A copy whose floor is below the local one may hold a deleted value whose tombstone is purged.
+//! Merging it would undo the deletion, so it is refused. `PurgeFloor::refuses` describes the one
+//! exception.
 
 use crate::disk::Disk;
 use crate::index::Index;
@@ -117,10 +119,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         })
     }
 
-    /// Refuses a large last-writer-wins object while free disk space is below the node's reserve.
-    /// Large means at least `CHUNK_BYTES`, the size of a chunk of an uploaded file. Without this
-    /// check, one upload could exhaust the reserve, and then even deletes would fail. All other
-    /// objects may use the reserve.
+    /// Refuses a last-writer-wins object of at least `CHUNK_BYTES`, the size of a file chunk, while
+    /// free disk space is below the node's reserve. Without this check, one file upload could
+    /// exhaust the reserve, and then even deletes would fail. All other objects may use the
+    /// reserve.
     pub(super) fn check_space(&self, object: &Object, bucket_kind: Kind) -> Result<(), StoreError> {
         if self.is_short_of_space()
             && bucket_kind == Kind::Lww
@@ -132,10 +134,11 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-/// Whether `object` is an immutable entry of the change log (the changes that await delivery to
-/// external systems). An entry is immutable if it was stored together with the write that it
-/// describes. Such an entry is recognized by its dot (write id), which equals the entry number in
-/// its key.
+/// Whether `object` is an immutable entry of the change log, which holds the changes that await
+/// delivery to external systems.
+///
+/// An entry is immutable if it was stored together with the write that it describes. In that case
+/// its dot (write id) equals the entry number in its key.
 fn is_immutable_log_entry(key: &IndexKey, object: &Object) -> bool {
     if !entry::is_log_bucket(key.bucket()) {
         return false;

@@ -27,8 +27,8 @@ use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::rng;
 use ringfort_proto::kv::causal::Actor;
 
-/// The size of each journal segment file except the first. At full speed, a segment fills in about
-/// a second. Each segment is filled with zeros in the background.
+/// The size of each journal segment file except the first. At the maximum write rate, a segment
+/// fills in about a second. New segments are preallocated in the background.
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The directory of the secondary indexes on JSON fields (field indexes), relative to the index

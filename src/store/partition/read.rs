@@ -118,8 +118,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.decode(key, encoded)
     }
 
-    /// Runs `read`, and fails if a gap (a key range that the index may have lost) makes the result
-    /// unreliable. That is the case if the key is in a gap and is absent or may be outdated.
+    /// Runs `read`, but fails if the key is in a gap (a key range that the index may have lost) and
+    /// either `read` finds nothing or the gap may hold outdated versions.
     ///
     /// A gap is recorded before its keys vanish, and closed after they are restored. Either event
     /// can happen during the read, so the gaps are checked both before and after it.

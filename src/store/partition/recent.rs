@@ -73,9 +73,9 @@ impl ObjectCache {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Enlarges a partition's cache, so that a purge reads each object from the index only once.
-    /// The index's own block cache treats a block that is read twice as hot. It would then keep the
-    /// blocks of purged objects, and evict Bloom filter blocks instead.
+    /// Enlarges a partition's cache, so that a purge reads each object from the index only once. A
+    /// second read would mark the object's block as hot in the index's block cache. That cache
+    /// would then keep the blocks of purged objects and evict Bloom filter blocks.
     pub fn enlarge_cache_for_purge(&self, partition: PartitionId, object_count: usize) {
         if object_count < ENLARGEMENT_OBJECTS_MIN {
             return;

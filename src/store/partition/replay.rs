@@ -1,10 +1,9 @@
 //! Applies the journal (write-ahead log) to the index (the LSM tree that stores the objects) at
 //! startup, so that the index holds every journaled write.
 //!
-//! Usually this replays the groups (batches of records) after the journal's checkpoint. But the
-//! journal or the index may have been restored from an older copy, and the index may have lost
-//! tables. So the replay first compares the index's journal position with the checkpoint. If the
-//! index is behind, the earlier groups are replayed too.
+//! Usually only the groups (batches of records) after the journal's checkpoint are replayed. But
+//! the index may be an older copy, or may have lost tables. It then gets what it lacks from earlier
+//! groups, if the journal still has them. A journal that is older than the index is refused.
 
 use std::sync::Arc;
 
@@ -27,10 +26,10 @@ pub(super) struct Replay<'a, D, I> {
     shared: &'a Shared<I>,
     field_indexer: &'a mut Indexer,
     disk: &'a Arc<D>,
-    /// Whether gaps (key ranges that the index may have lost) still need verification. Verification
-    /// narrows the gaps by comparing the index with its saved summaries (each partition's Merkle
-    /// trees). The index and the summaries must include the same groups, so verification waits
-    /// until the replay reaches the position at which the summaries were saved.
+    /// Whether the gaps (key ranges that the index may have lost) have yet to be narrowed by
+    /// comparing the index with the saved summaries (each partition's Merkle trees). The comparison
+    /// waits until the replay reaches the position at which the summaries were saved, because both
+    /// sides must include the same groups.
     must_verify_gaps: bool,
     /// A description of each repair that the replay has found necessary.
     repairs: Vec<String>,
@@ -132,9 +131,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
                 .add_lost_ranges(&[LostRange::everything(true)])?);
         };
 
-        // If the index has lost tables, and the summaries lack these groups, discard the summaries.
-        // Updating them needs the old versions that the groups replace, and those versions may have
-        // been in the lost tables.
+        // Discard the summaries if they lack these groups and the index has lost tables. An update
+        // of the summaries needs each key's old version, which may have been in a lost table.
         if !self
             .shared
             .lost_key_ranges
@@ -230,9 +228,10 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
 }
 
 /// Whether the index may lack groups before the checkpoint. `next_group` is the first group that
-/// the index has not applied. The index may be one group behind without lacking data: an idle
-/// journal appends an empty group, and moves its checkpoint past that group without sending it to
-/// the index.
+/// the index has not applied.
+///
+/// A lag of one group does not count. An idle journal appends an empty group that the index never
+/// receives, and moves the checkpoint past it.
 pub(crate) fn is_behind_checkpoint(next_group: u64, checkpoint_group: u64) -> bool {
     next_group + 1 < checkpoint_group
 }

@@ -29,19 +29,18 @@ pub struct Refill {
     pub object: Option<Object>,
     /// The kind of the key's bucket, which determines how objects merge.
     pub bucket_kind: Kind,
-    /// The lowest purge floor among those replicas when they read their copies. The floor is a
-    /// per-partition counter that rises with each purge of tombstones. If the local floor is
-    /// higher, the copies are rejected: they may hold a deleted value whose tombstone is gone.
+    /// The lowest purge floor that those replicas had when they read their copies. A partition's
+    /// floor rises with each purge of tombstones. If the local floor is higher, `object` is
+    /// refused, because it may hold a deleted value whose tombstone is purged.
     pub purge_floor: u64,
-    /// Whether those replicas together hold every acknowledged write. If so, `object` replaces a
-    /// possibly outdated local value. A merge would be wrong, because a write that this node has
-    /// lost may have deleted the local value.
+    /// Whether those replicas together hold every acknowledged write. If so, `object` replaces the
+    /// local value. A merge could keep a local value that a lost write had deleted.
     pub has_all_acked_writes: bool,
 }
 
-/// The run of consecutive, intact journal groups (batches of records) that ends with the last group
-/// applied to the index. The run may include groups from before the journal's checkpoint. No group
-/// in the run is missing, so a key's last record in it is the version that the index should hold.
+/// The consecutive intact journal groups (batches of records) that end with the last group applied
+/// to the index. They may begin before the journal's checkpoint. Because no group is missing, a
+/// key's last record in the tail is the version that the index should hold.
 pub(crate) struct JournalTail {
     journal: Salvage,
     group_numbers: std::ops::Range<u64>,
@@ -108,9 +107,9 @@ impl JournalTail {
 }
 
 impl<I: Index> Shared<I> {
-    /// Restores the keys of the unverified gaps from the journal, if the journal still has them. A
-    /// gap is unverified until the scrub (the background integrity check) has narrowed it down to
-    /// the keys that may really be missing.
+    /// Restores the keys in the unverified gaps from `tail`, and closes these gaps if `tail` has
+    /// every write. A gap is unverified until the scrub (the background integrity check) has
+    /// narrowed it.
     pub(super) fn fill_gaps_from(
         &self,
         tail: &JournalTail,
@@ -260,9 +259,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         .map(Some)
     }
 
-    /// Closes the given gaps, except for their parts in certain buckets. Each gap is paired with
-    /// the buckets in which it stays open. All refills must already be durable, and the node must
-    /// have [switched](Self::renew_actor) to a new actor (writer id).
+    /// Closes each gap, except for its parts in the buckets that are paired with it.
+    ///
+    /// All refills must already be durable, and the node must have [switched](Self::renew_actor) to
+    /// a new actor (writer id).
     pub fn close_gaps(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
         let gaps_before = self.shared.lost_key_ranges.all();
         self.shared.lost_key_ranges.close(gaps_to_close)?;

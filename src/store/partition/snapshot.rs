@@ -1,4 +1,5 @@
-//! Snapshots of a node's durable objects, and the positions from which their changes are listed.
+//! Takes snapshots of a node's durable objects, and lists their changes for incremental backups. A
+//! `Position` is a point in the sequence of changes of the node's index (its LSM tree).
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ pub struct StoreSnapshot {
 }
 
 impl StoreSnapshot {
-    /// Reads an encoded object. Its bucket must not hold the chunks of files.
+    /// Reads an encoded object. The key must not be in a bucket that holds file chunks. Fails if
+    /// the snapshot has any gap (a lost key range).
     pub fn get(&self, key: &IndexKey) -> Result<Option<RecordBytes>, StoreError> {
         self.check_no_gaps()?;
         Ok(self.tree.get(key.as_bytes())?)
@@ -100,8 +102,9 @@ impl DiskStore {
         Ok((position, snapshot.tree.changes_since(since_seqno)))
     }
 
-    /// Whether every cursor has passed the object with this fingerprint. `positions` holds this
-    /// node's position in each cursor. May block on disk I/O.
+    /// Whether every chain of incremental backups has saved the object with this fingerprint
+    /// (content hash). A chain's cursor records how far the chain has saved each node's changes.
+    /// `positions` holds this node's entry in each cursor. May block on disk I/O.
     pub fn is_behind_cursors(
         &self,
         key: &IndexKey,
@@ -116,7 +119,7 @@ impl DiskStore {
             return Ok(false);
         };
 
-        // The index may still hold an older object, whose sequence number proves nothing.
+        // Compare the fingerprint too, because `seqno` may belong to an older version of the key.
         let entry = RawEntry {
             key: key.as_bytes(),
             encoded_object: &encoded_object,

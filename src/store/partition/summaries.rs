@@ -1,14 +1,15 @@
-//! Keeps two kinds of derived data consistent with the index, the LSM tree that stores the objects.
-//! A partition's [`PartitionSummary`] holds its totals and Merkle trees. The due index lists
-//! tombstones and expiring objects by the time at which they are due to be purged. Every change of
-//! the index passes through [`Summaries`]. The scrub (the background integrity check) rebuilds the
-//! derived data when it is missing or may be wrong.
+//! Keeps two kinds of derived data consistent with the index, the LSM tree that stores the objects:
 //!
-//! The summaries are saved before each memtable is sealed for a flush, together with their position
-//! in the journal (write-ahead log). So the index's tables are never newer than the saved
-//! summaries, but they may be older. After a restart, the journal groups (batches of records)
-//! before the saved position are replayed only into the index. The index then matches the
-//! summaries, and all later groups update both.
+//! - A [`PartitionSummary`] holds one partition's totals and Merkle trees.
+//! - The due index lists tombstones and expiring objects by the time at which they can be purged.
+//!
+//! Every change of the index passes through [`Summaries`]. The scrub (the background integrity
+//! check) rebuilds derived data that is missing or may be wrong.
+//!
+//! Before each memtable flush, the summaries are saved with their position in the journal
+//! (write-ahead log). So the saved summaries may be ahead of the index's tables, but never behind.
+//! After a restart, journal groups (batches of records) before that position are replayed only into
+//! the index. Later groups update both the index and the summaries.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -350,9 +351,9 @@ impl Summaries {
         writer: &mut SummaryWriter,
         index: &impl Index,
     ) -> Result<(), IndexError> {
-        // Record the position only if the index has other changes to flush. Recording it is itself
-        // a write. Doing so every time would make an idle node write a table at each checkpoint,
-        // which fails on a full disk.
+        // Recording the position is itself a write, so do it only if there are other changes to
+        // flush. Otherwise an idle node would write a table at each checkpoint, which fails on a
+        // full disk.
         if index.has_unsealed_changes() {
             index.record_position(writer.index_position);
         }
@@ -384,9 +385,9 @@ impl Summaries {
         self.file.write(&bytes)
     }
 
-    /// Handles the `result` of an operation on the due index. After an error, discards the due
-    /// index and the summaries, so that the scrub rebuilds them. The error is not returned, because
-    /// it must not stop the main index.
+    /// Discards the due index and the summaries if `result`, the outcome of a due index operation,
+    /// is an error. The scrub then rebuilds them. That error is not returned, because it must not
+    /// stop the main index.
     fn discard_on_error(
         &self,
         writer: &mut SummaryWriter,
@@ -489,9 +490,8 @@ pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
 }
 
 impl SummaryWriter {
-    /// Whether `group` is the next group for the summaries to apply. A gap of one group is allowed,
-    /// because an idle journal appends an empty group that is never replayed: the journal's
-    /// checkpoint moves past it.
+    /// Whether `group` is the next group for the summaries to apply. One group may be skipped,
+    /// because an idle journal appends an empty group that is never replayed.
     fn is_next_group(&self, group: u64) -> bool {
         (self.next_group..=self.next_group + 1).contains(&group)
     }

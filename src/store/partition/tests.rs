@@ -473,9 +473,8 @@ fn a_write_that_the_disk_refused_requires_a_new_actor() {
     std::assert_matches!(write_error, Some(StoreError::NoSpace), "{write_error:?}");
     fixture.faults.is_full.store(false, Ordering::Relaxed);
     assert!(store.is_actor_blocked());
-    // Local writes fail until the node has a new actor (writer id). The reason is that another
-    // replica may hold the failed write, which the old actor's next version would wrongly
-    // supersede.
+    // Local writes fail until the node has a new actor (writer id). Another replica may hold the
+    // failed write, and the old actor's next write would wrongly supersede it.
     let next_write = store.update(&index_key("a"), |old, _| {
         Decision::Store(Arc::new(old.unwrap().clone()), ())
     });

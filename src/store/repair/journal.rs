@@ -2,9 +2,8 @@
 //!
 //! The journal consists of numbered groups (batches of records), which are applied to the index
 //! (the LSM tree that stores the objects). The new journal begins at the first group that the index
-//! lacks. Earlier groups are omitted, because the index already has them. Replaying them would also
-//! be unsafe. The index may have a key's newest version from a group that is now lost. Replaying an
-//! earlier group would overwrite that version with an older one.
+//! lacks. Replaying earlier groups would be unsafe: if the group with a key's newest version is
+//! lost, the replay would overwrite that version in the index with an older one.
 //!
 //! ```text
 //! journal.rebuild   the unfinished new journal; removed if the repair is repeated
@@ -110,9 +109,8 @@ impl JournalRepair {
     ) -> Result<Self, OpenError> {
         let salvage = salvage::read(disk)?;
         let first_group = match (index_next_group, checkpoint_group) {
-            // An idle journal appends an empty group, and moves its checkpoint (where a replay
-            // starts) past that group. An index that is one group behind the checkpoint therefore
-            // lacks nothing.
+            // An index that is one group behind the checkpoint (where a replay starts) lacks
+            // nothing. That group is the empty one that an idle journal appends.
             (Some(index_next_group), Some(checkpoint_group))
                 if index_next_group + 1 == checkpoint_group =>
             {
@@ -323,9 +321,8 @@ impl JournalEnd {
 }
 
 /// The first group of the last run of consecutive intact groups. If the index's position is
-/// unknown, only that run is safe to replay. An earlier run is followed by a lost group, which the
-/// index may have applied. Replaying the earlier run could overwrite that group's objects with
-/// older versions.
+/// unknown, only this run is safe to replay. The index may have applied the lost group before the
+/// run, and earlier groups could overwrite its objects with older versions.
 fn start_of_last_run(salvage: &Salvage) -> u64 {
     let mut group_numbers = salvage.groups.keys().rev();
     group_numbers

@@ -2,10 +2,12 @@
 //! is the manually installed program. After an upgrade, the new release's program replaces it as
 //! the launcher (a takeover).
 //!
-//! A release is *settled* once it can no longer be rolled back. The worker process, which serves
-//! requests, records the settled release in `slots/settled`. If the launcher belongs to an older
-//! release, it then records the takeover in `slots/launcher.json`, and executes the settled
-//! release's program. That program is in the release's slot, the directory `slots/RELEASE/`.
+//! A takeover has two steps:
+//!
+//! 1. The worker process, which serves requests, writes a release to `slots/settled` once that
+//!    release can no longer be rolled back. The release is then *settled*.
+//! 2. A launcher of an older release records the takeover in `slots/launcher.json`, and executes
+//!    the settled release's program. That program is in its slot, the directory `slots/RELEASE/`.
 //!
 //! The installed program reads both files, and it may be very old. Fields may therefore be added to
 //! their formats, but never changed or removed.

@@ -70,8 +70,11 @@ impl CsvStyle {
 }
 
 /// Whether a spreadsheet could convert this text to a number, a date, a formula or a boolean. Date
-/// formats depend on the locale, so only two kinds of text count as safe: short integers, and text
-/// that starts with a letter and has no digits.
+/// formats depend on the locale, so all text is assumed to be at risk except:
+///
+/// - empty text;
+/// - short unsigned integers without a leading zero;
+/// - text that starts with a letter, has no digits and is not a boolean.
 fn spreadsheet_would_convert(text: &str) -> bool {
     let is_safe_integer = text.len() <= SIGNIFICANT_DIGITS_MAX
         && text.bytes().all(|byte| byte.is_ascii_digit())

@@ -1,7 +1,9 @@
 //! Checks the zip archive of a workbook before calamine, the `.xlsx` library, opens it. The files
-//! in the archive are called parts. calamine trusts its input: it holds whole parts in memory, and
-//! copies some strings once for each use. So this module first checks the size limits of every part
-//! that calamine will read. It uses the same XML parser as calamine.
+//! in the archive are called parts.
+//!
+//! calamine trusts its input: it holds whole parts in memory, and copies some strings once for each
+//! use. So this module enforces size limits on every part that calamine will read, using the same
+//! XML parser as calamine.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -438,8 +440,9 @@ impl PartStats {
     }
 }
 
-/// Records the file name of a link's target, if the link's type ends with `type_suffix`. The suffix
-/// `sheet` deliberately matches chart sheets as well as worksheets. Both must be checked, because
+/// Records the file name of a link's target, if the link's type ends with `type_suffix`.
+///
+/// The suffix `sheet` matches chart sheets as well as worksheets. This is deliberate, because
 /// calamine opens a sheet by name regardless of its type.
 fn record_link(
     tag: &BytesStart<'_>,

@@ -74,7 +74,7 @@ pub struct TableBody<R> {
     /// Rows that were read ahead, to check whether the end of the file is near.
     buffered_rows: VecDeque<(RowInfo, Fields)>,
     current_fields: Fields,
-    /// The number of footer rows, if the user specified it. All other rows are then data.
+    /// The number of footer rows, if the user specified it. All other rows then count as data.
     footer_row_count: Option<usize>,
     /// The line numbers of rows that have words in numeric columns, and so may be extra header
     /// rows.
@@ -145,9 +145,9 @@ impl FirstColumnPattern {
         self.some_have_spaces |= field.contains(' ');
     }
 
-    /// Whether `field` breaks the pattern of the earlier fields. It does if it has no digit
-    /// although all earlier fields had one, or has a space although no earlier field had one. An
-    /// uppercase identifier such as `EDDF` never breaks the pattern.
+    /// Whether `field` differs from all earlier fields by lacking a digit or by containing a space.
+    /// Always false until the pattern is established, and for an uppercase identifier such as
+    /// `EDDF`.
     fn is_unusual(&self, field: &str) -> bool {
         let is_uppercase_id =
             field.bytes().all(|byte| byte.is_ascii_uppercase()) && !has_total_label(field);
@@ -354,9 +354,9 @@ impl<R: BufRead> TableBody<R> {
             || (self.first_column_pattern.is_established() && self.read_ahead(0)?.is_none()))
     }
 
-    /// Like [`Self::begins_footer`], for a single-column table, where the number of values cannot
-    /// tell rows apart. Here, a footer is a run of sentences (values with spaces) at the end of the
-    /// file. Its first row must also meet one of these conditions:
+    /// Like [`Self::begins_footer`], for a single-column table, where every row has one value. Here
+    /// a footer is a run of sentences (values with spaces) that ends the file. Its first row must
+    /// also meet one of these conditions:
     ///
     /// - It follows the table's first empty line.
     /// - It looks unusual, because all earlier values are single words.
@@ -391,9 +391,11 @@ impl<R: BufRead> TableBody<R> {
         Ok(false)
     }
 
-    /// Whether the current row begins a footer. The row must be a sentence (a single value that
-    /// contains a space), or follow an empty line. In addition, this row and all later rows must
-    /// have fewer values than every data row so far.
+    /// Whether the current row begins a footer. All of these must hold:
+    ///
+    /// - The row is a sentence (a single value that contains a space), or follows an empty line.
+    /// - This row and all later rows have fewer values than every data row so far.
+    /// - There are at most `FOOTER_ROWS_MAX` such rows.
     fn begins_footer(&mut self, row: RowInfo, column_count: usize) -> io::Result<bool> {
         let value_count = non_empty_values(&self.current_fields).count();
         let min_value_count = self.min_value_count;

@@ -21,8 +21,11 @@ impl Token {
 }
 
 /// Formats `number` as its cell displays it, but without a unit or currency. Returns `None` unless
-/// the cell shows a code. For a code, `number` is a non-negative integer, the format's first
-/// placeholder is `0`, and the format has no decimals or thousands separators.
+/// the cell shows a code, which requires that:
+///
+/// - `number` is a non-negative integer;
+/// - the format's first placeholder is `0`;
+/// - the format has no decimals or thousands separators.
 pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     if format.len() > FORMAT_BYTES_MAX
         || !format.contains('0')

@@ -96,9 +96,9 @@ impl Sample {
     }
 }
 
-/// Scans the stored rows for a column that `file_columns` lacks, and that the import would
-/// therefore remove. Only overwritten rows can lose a column; `is_replaced` tells whether a key is
-/// overwritten. With `is_keyed_by_first_column`, also detects a change of the key column.
+/// Scans the stored rows for a column that the import would remove, because `file_columns` lacks it
+/// and the row is overwritten. `is_replaced` tells which keys are overwritten. With
+/// `is_keyed_by_first_column`, also detects a change of the key column.
 ///
 /// Unlike [`Sample::compare`], this works even if the file has few rows, or mostly new keys.
 pub(super) async fn find_lost_column(
@@ -124,9 +124,9 @@ pub(super) async fn find_lost_column(
     let mut lost_column = None;
     let mut visited_count = 0;
     let mut compared_count = 0;
-    // `old_key_column` comes from the bucket's column list, which may be outdated: an admin may
-    // have approved an earlier import with a different key column. So also check the stored rows.
-    // If they are keyed by the file's first column, the key column has not changed.
+    // Whether any stored row is already keyed by the file's first column. `old_key_column` alone
+    // does not prove a change, because the bucket's column list keeps its old order after an
+    // approved import with a new key column.
     let mut has_same_key_column = false;
     let mut overwrites_unrelated_row = false;
     let visit = |key: &[u8], object: &Object| {
@@ -211,10 +211,10 @@ fn kind_of(cell: &Value) -> &'static str {
     }
 }
 
-/// Describes how the columns of `new_rows` differ from those of `old_rows`. `imported_columns` are
-/// the columns of earlier imports. The description names a removed field only if it is in
-/// `imported_columns`. Any other field was written by a client, so even its name may be private
-/// data.
+/// Describes how the columns of `new_rows` differ from those of `old_rows`.
+///
+/// A removed field is named only if it is in `imported_columns`, the columns of earlier imports.
+/// Any other field was written by a client, so even its name may be private data.
 fn describe_differences(
     old_rows: &[Row],
     new_rows: &[Row],

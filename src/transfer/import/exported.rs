@@ -234,9 +234,8 @@ fn parse_action(line: ExportLine<'_>, now_ms: u64) -> Result<Option<Action>, Row
         (None, Some(value)) => {
             let media_type = line.content_type.unwrap_or_default();
             let content_encoding = line.content_encoding.unwrap_or_default();
-            // The content type and the content encoding are stored as one string, separated by a
-            // line feed. So validate the content type first: a line feed in it would be misread as
-            // the separator.
+            // Validate the content type before the join. The two strings are joined by a line feed,
+            // so a line feed in the content type would be misread as the separator.
             check_content_type(&media_type).map_err(|error| reject(error.to_string()))?;
             let content_type = coding::join(&media_type, &content_encoding)
                 .map_err(|error| reject(error.to_string()))?;

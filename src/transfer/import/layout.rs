@@ -23,9 +23,8 @@ use subheads::Subheadings;
 const TITLE_LINES_MAX: u32 = 30;
 /// The texts that programs write for a missing value, in lower case.
 const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
-/// Typical names of a column that numbers the rows. Ascending numbers in the first column can also
-/// be row labels, which form an extra column that the header does not name. They are not taken for
-/// row labels if the header starts with one of these names.
+/// Typical names of a column that numbers the rows. Ascending numbers under such a name are not
+/// taken for row labels, which are an extra first column that the header does not name.
 const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
@@ -187,9 +186,8 @@ impl Sample<'_> {
     }
 }
 
-/// Skips lines, which end with LF, CR LF or CR. In a CSV file, every line break counts, even within
-/// quotes. In a workbook sheet that was converted to CSV, quoted line breaks do not count, so each
-/// row is one line.
+/// Skips lines, which end with LF, CR LF or CR. A line break within quotes counts in a CSV file,
+/// but not in a converted workbook sheet, where each row is one line.
 pub fn skip_lines(
     text: &mut impl BufRead,
     mut lines: u32,
@@ -258,9 +256,9 @@ pub fn find(
             .count()
     });
     let margin_width = margin_widths.min().unwrap_or(0);
-    // Empty columns left of the table are normally dropped. Earlier releases stored a single such
-    // column under the name "". For compatibility, still store it if the user named the key column
-    // and the file is CSV with a regular layout.
+    // Drop the empty columns left of the table, with one exception for compatibility with earlier
+    // releases. In a regular CSV file whose key column the user named, a single such column is
+    // stored under the name "".
     let keeps_margin =
         margin_width == 1 && options.key.is_some() && options.sheet.is_none() && is_regular;
     layout.left_margin_width = if keeps_margin { 0 } else { margin_width };
@@ -275,9 +273,12 @@ pub fn find(
     Ok(layout)
 }
 
-/// Counts the non-empty columns to the right of the last named column. In a CSV file, returns 0
-/// unless every row has as many fields as the header, including empty fields. The reason is that an
-/// extra field may come from a separator inside an unquoted value.
+/// Counts the columns to the right of the last named column, up to the last one with a value.
+/// Returns 0 in these cases:
+///
+/// - The first row is not a plausible header, or names at most half of the columns.
+/// - In a CSV file, a row's field count differs from the header's. An extra field may then come
+///   from a separator inside an unquoted value.
 fn count_unnamed_columns(sample_rows: &[SampleRow], options: &ParseOptions) -> usize {
     let Some((header, rows)) = sample_rows.split_first() else {
         return 0;
@@ -448,9 +449,11 @@ fn first_row_fits(sample_rows: &[SampleRow]) -> bool {
         && rows.iter().filter(|row| row.fits_width(width)).count() * 2 >= rows.len()
 }
 
-/// Detects title lines or an unnamed first column. Called if the first row does not fit the rows
-/// below it, or has only one column (`is_single_column`). Returns `None` if the file has neither
-/// irregularity. Fails if the layout is ambiguous.
+/// Detects title lines or an unnamed first column. Returns `None` if the file has neither, and
+/// fails if the layout is ambiguous.
+///
+/// Called if the first row does not fit the rows below it, or has only one column
+/// (`is_single_column`).
 fn find_irregular_layout(
     sample: Sample<'_>,
     separators: &[u8],

@@ -43,8 +43,8 @@ impl Format {
     pub fn from_extension(path: &Path) -> Option<Self> {
         match compressed::inner_extension(path)?.as_str() {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
-            // Many programs save plain text with these extensions. If the file really is such a
-            // workbook, the import detects that from its content and refuses it.
+            // Many programs save plain text with these extensions. A real workbook in one of these
+            // formats is later recognized by its content and refused.
             "xls" | "xlsb" | "ods" => Some(Self::Csv),
             "ndjson" | "jsonl" | "json" | "geojson" => Some(Self::Ndjson),
             _ => None,
@@ -75,8 +75,9 @@ pub struct ParseOptions {
     pub format: Format,
     /// Selects each row's key: a field name, a comma-separated list of field names, or `:row` for
     /// the row number. In JSON, a form such as `results[].id` also names the array that holds the
-    /// rows. By default, the key of a CSV row is its first column, and JSON is read as a Ringfort
-    /// export.
+    /// rows.
+    ///
+    /// If unset, a CSV row's key is its first column, and JSON is read as a Ringfort export.
     pub key: Option<String>,
     pub encoding: Option<Encoding>,
     pub separator: Option<u8>,
@@ -146,10 +147,9 @@ struct Header {
     notes: Vec<String>,
     /// The number of empty columns to the left of the table.
     left_margin_width: usize,
-    /// The number of fields in the header row, including empty ones. A row that has values beyond
-    /// the named columns must have exactly this many fields. Otherwise it is rejected, because a
-    /// stray separator may have shifted its values. `None` disables the check; a workbook's sheet
-    /// has no separators.
+    /// The number of fields in the header row, including empty ones. A row with values beyond the
+    /// named columns is rejected unless it has exactly this many fields, because a stray separator
+    /// may have shifted its values. `None` skips the check, for a workbook's sheet.
     field_count: Option<usize>,
     /// Whether the file has a byte order mark, which suggests that it was written for a
     /// spreadsheet. A formula such as `="007"` is then read as the text `007`.
@@ -594,9 +594,9 @@ fn table_entry(
         return Err(width_error(fields.len()));
     }
 
-    // A row may have a few values, such as a remark, to the right of the last named column. Store
-    // them as `column_N`. But reject such a row if its field count differs from the header row's,
-    // because one of its values may contain an unquoted separator.
+    // Store values to the right of the last named column, such as remarks, as `column_N`. If the
+    // row's field count differs from the header's, they may instead come from an unquoted
+    // separator, so the row is rejected.
     let unnamed_columns: Vec<_> = (width..fields.len())
         .filter(has_text)
         .map(|index| (index, format!("column_{}", index - left_margin_width + 1)))

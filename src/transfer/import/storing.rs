@@ -218,9 +218,8 @@ impl ImportWriter {
         self.begin_row()?;
         let key = entry.key.clone();
         match self.normalize(entry) {
-            // Use a normal write only if the key has a single value and is within the limits.
-            // Siblings are written together below, because separate writes would collapse two equal
-            // siblings into one.
+            // Use a normal write only for a single value within the limits. Siblings need one
+            // combined write, because separate writes would collapse two equal siblings into one.
             Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
             Ok((entry, _)) => {
                 let total_bytes = entry
@@ -295,7 +294,7 @@ impl ImportWriter {
     }
 
     /// Converts a row to the form in which a read would return it, so that a repeated import finds
-    /// the row unchanged. If the row exceeds a write limit, also returns that refusal. Fails if the
+    /// the row unchanged. Also returns the write limit that the row exceeds, if any. Fails if the
     /// bucket cannot hold the row at all.
     fn normalize(
         &self,
@@ -373,8 +372,8 @@ impl ImportWriter {
         )
     }
 
-    /// Counts a row and reports progress. If the lease has expired, blocks until it is renewed, or
-    /// fails if it is lost.
+    /// Counts a row and reports progress. If the lease has expired, first blocks until it is
+    /// renewed. Fails if the lease is lost.
     pub fn begin_row(&mut self) -> Result<(), NodeError> {
         if let Some(lease) = &mut self.lease {
             lease.block_until_valid()?;
@@ -431,9 +430,8 @@ impl ImportWriter {
 
     /// Waits for the oldest pending writes, until at most `bytes_max` bytes are in flight.
     fn drain_pending_to(&mut self, bytes_max: usize) -> Result<(), NodeError> {
-        // `wait_for_first_attempt` starts the retry of a write that has failed. Call it on all the
-        // writes before waiting for any of them to be durable, so that their retries run
-        // concurrently.
+        // `wait_for_first_attempt` starts a retry if the first attempt failed. Call it on every
+        // write before waiting for any to be durable, so that the retries run concurrently.
         let mut oldest_writes = Vec::new();
         while self.pending_bytes > bytes_max
             && let Some((line, write_bytes, write)) = self.pending_writes.pop_front()

@@ -255,9 +255,11 @@ impl<R: BufRead> CsvReader<R> {
     }
 }
 
-/// Detects the separator: the one that splits the header and the other rows into the same number of
-/// fields. Fails if several separators are equally plausible. Also fails if the first row looks
-/// like a title: it has one field, and the rows below it have several.
+/// Detects the separator: the one that splits the header, or a comma if none does. If several do,
+/// exactly one of them must give every row the same number of fields, or the call fails.
+///
+/// Also fails if the first row looks like a title: it has one field, and the rows below it have
+/// several.
 pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
     // Each candidate is (separator, the header's field count, whether all rows have that count).
     let mut candidates: Vec<(u8, usize, bool)> = Vec::new();

@@ -169,8 +169,7 @@ impl<R: Read> TextReader<R> {
     }
 
     /// Returns the upcoming text without consuming it, and whether that text reaches the end of the
-    /// file. `fill_buf` returns only the rest of the current chunk, which may be short. This method
-    /// appends the next chunk to such a rest.
+    /// file. Unlike `fill_buf`, this appends the next chunk if the current one is partly consumed.
     pub fn peek_sample(&mut self) -> io::Result<(&[u8], bool)> {
         self.fill_buf()?;
         if self.text_offset > 0 && !self.is_fully_decoded {

@@ -68,9 +68,8 @@ impl<R: BufRead> JsonSplitter<R> {
         })
     }
 
-    /// Creates a splitter that returns the elements of the array at `path`. The file may have
-    /// several top-level objects, such as the pages of an API response. The splitter then reads the
-    /// array in each of them.
+    /// Creates a splitter that returns the elements of the array at `path`. If the file has several
+    /// top-level objects, such as the pages of an API response, the array in each of them is read.
     pub fn open_nested_array(reader: R, value_bytes_max: usize, path: &str) -> Self {
         let nested_array = NestedArray {
             path: path.to_owned(),

@@ -175,8 +175,7 @@ impl SheetPreview {
 }
 
 /// Fails if `sheet_name` may be the wrong sheet to import by default. That is the case if one of
-/// `later_sheets` has a table, and `sheet_name` either resembles a cover page or has the same
-/// columns as that table.
+/// `later_sheets` has a table, and `sheet_name` looks like a cover page or has the same columns.
 fn check_sheet_is_unambiguous(
     workbook: &mut Workbook<'_>,
     sheet_name: &str,
@@ -207,9 +206,9 @@ fn check_sheet_is_unambiguous(
     Ok(())
 }
 
-/// Refuses a sheet with a formula whose result was not saved. Such a sheet comes from a program
-/// that cannot evaluate formulas. The program either omits the results, or writes 0 for every
-/// result and flags the workbook for recalculation (`needs_recalculation`).
+/// Refuses a sheet with a formula whose result was not saved. A program that cannot evaluate
+/// formulas either omits the results, or writes 0 for all of them and flags the workbook for
+/// recalculation (`needs_recalculation`).
 fn check_formula_results(
     workbook: &mut Workbook<'_>,
     sheet_name: &str,
@@ -347,8 +346,8 @@ fn write_sheet(
     Ok(widest_row_len > 0)
 }
 
-/// Writes one CSV row. A sheet omits empty cells, so the row is padded to `widest_row_len` fields.
-/// That is the width of the widest row so far, which is often the header.
+/// Writes one CSV row. A sheet omits empty cells, so the row is padded to the width of the widest
+/// row so far, up to `PADDED_FIELDS_MAX` fields.
 fn write_row(
     fields: &[Cow<'_, str>],
     widest_row_len: usize,

@@ -142,9 +142,11 @@ fn find_candidate_arrays(mut reader: impl BufRead) -> io::Result<Vec<String>> {
     })
 }
 
-/// Finds the rows in a file that is a single object. Returns a `--key` value that selects them,
-/// such as `results[].id`, or `None` if the file has no array of objects. `key` names the key
-/// field, such as `id`. Fails unless exactly one of the arrays has that field in its first row.
+/// Finds the array of rows in a file that is a single object. `key` names the rows' key field, such
+/// as `id`. Returns a `--key` value that selects the rows, such as `results[].id`.
+///
+/// Returns `None` if the file has no candidate array. Otherwise fails unless exactly one candidate
+/// has the key field in its first row.
 pub fn find_nested_key<R: BufRead>(
     open_text: impl Fn() -> io::Result<R>,
     key: Option<&str>,

@@ -1,6 +1,6 @@
 //! Counts refused requests by error code, token and bucket. The table stores no arbitrary text from
-//! a request. It stores only valid bucket names, and the names of existing tokens and fleets
-//! (groups of devices).
+//! a request: only valid bucket names, and names that the cluster already knows, such as those of
+//! tokens and device fleets.
 //!
 //! Refusals with the same code, token and bucket form a group. A group "keeps failing"
 //! (`keeps_failing`) if its refusals have recurred for a long time and have not stopped.
@@ -235,7 +235,7 @@ impl Refusals {
     }
 
     /// Counts a refused connection, or a request that is refused before it is routed. `message`
-    /// must quote nothing that the client sent.
+    /// must not quote anything that the client sent.
     pub fn record_connection_refusal(
         &self,
         code: &'static str,

@@ -66,8 +66,8 @@ impl Access {
         self.control.state().users.is_empty()
     }
 
-    /// The claim code, in four groups of four symbols. It stays the same until it is used. `None`
-    /// once a user exists.
+    /// Returns the claim code, or `None` once a user exists. The first call generates the code, and
+    /// later calls return the same one.
     pub fn claim_code(&self) -> Result<Option<Redacted<String>>, NodeError> {
         if !self.is_unclaimed() {
             return Ok(None);

@@ -115,9 +115,9 @@ pub enum SignOnTestError {
     /// The provider's token endpoint fails, or rejects Ringfort's OAuth client credentials.
     #[error("{reason}")]
     TokenEndpoint { reason: String },
-    /// The provider rejects Ringfort as an OAuth client, but possibly only because of the test's
-    /// redirect URI. The test sends a placeholder URI until a sign-in has supplied a real one. So
-    /// the settings may still be right.
+    /// The provider rejects Ringfort as an OAuth client, but the settings may still be right. The
+    /// cause may be the placeholder redirect URI that the test sends until a sign-in has supplied a
+    /// real one.
     #[error(
         "{reason}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
     )]
@@ -189,7 +189,7 @@ impl SignOn {
         provider
     }
 
-    /// Returns the provider's URL to which the browser is redirected.
+    /// Begins a sign-in. Returns the provider's URL to which the browser must be redirected.
     pub async fn begin(&self, flow: &SignOnFlow) -> Result<String, SignInError> {
         self.control.check_membership()?;
         let _permit = self
@@ -370,9 +370,9 @@ impl SignOn {
 
         let groups = match &person.groups {
             Ok(groups) => groups,
-            // The groups claim is missing or invalid. The user may have lost all groups: some
-            // providers, such as Keycloak, then omit the claim. So end the user's sessions. Do not
-            // remove the user, because a wrong `oidc_claim` setting could also be the cause.
+            // The groups claim is missing or invalid. End the user's sessions, because some
+            // providers, such as Keycloak, omit the claim for a user who has lost all groups. Keep
+            // the user, because the cause could also be a wrong `oidc_claim` setting.
             Err(reason) => {
                 self.end_sessions(&caller, &name).await?;
                 return Err(self.report_failure(ProviderFailure::Refused(format!(

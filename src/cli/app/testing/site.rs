@@ -60,10 +60,9 @@ impl TestEnvironment {
                 .await?;
         }
 
-        // A scheduled run is skipped if it is too late, and a test can advance the clock far past
-        // the scheduled time. So allow the app's tasks the maximum lateness. With a lower limit,
-        // the real time of day would decide whether a nightly task runs, and the test would be
-        // flaky.
+        // Allow the app's tasks the maximum lateness, because a test can advance the clock far past
+        // a scheduled time, and a run that is too late is skipped. With a lower limit, the real
+        // time of day would decide whether a nightly task runs.
         let Tasks { tasks } = node.control_client.get("/v1/tasks").await?;
         for TaskView {
             name,

@@ -118,8 +118,8 @@ async fn a_sole_voter_leads_at_once_and_has_its_state_after_opening() {
     assert_eq!(group.contact_age(), Some(Duration::ZERO));
     let term = group.status().term;
     cluster.kill(1).await;
-    // After a disaster recovery the node is no longer the leader, so it must win an election. It
-    // starts that election at once.
+    // A disaster recovery leaves the node without leadership. As the sole voter, it must elect
+    // itself without waiting for a timeout.
     let old_files_dir = cluster.dirs[&1].path().join("aside");
     recover::recover(
         &cluster.dir(1),

@@ -55,10 +55,9 @@ async fn a_recovered_group_survives_repeated_restarts() {
     assert_survives_restarts(&mut cluster, 1).await;
 }
 
-/// The fixtures are control directories from release 0.5.0. That release ran
-/// `ringfort recover control` or `ringfort doctor` on each, and then started the node once. The
-/// fixtures omit the trailing zeros of each segment file, so the test pads these files to their
-/// full size.
+/// The fixtures are control directories that release 0.5.0 rewrote with `ringfort recover control`
+/// or `ringfort doctor`, and then started once. Their segment files are stored without trailing
+/// zeros, so the test pads them to full size.
 #[tokio::test]
 async fn a_directory_recovered_or_repaired_by_release_0_5_0_opens() {
     for case in ["recovered", "repaired"] {

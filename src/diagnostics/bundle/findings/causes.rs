@@ -31,8 +31,8 @@ const RELATED_ERROR_GAP_S_MAX: u64 = 10;
 /// The tolerance for comparing the start times of alarms and lasting changes. Unless a change is
 /// recent, its start is known only to within five minutes.
 const START_TIME_TOLERANCE_MS: u64 = 5 * 60_000;
-/// An app may raise an alarm when it stops receiving calls from a client device. This is the
-/// longest expected delay between the last call and that alarm.
+/// The longest expected delay between a device's last call to the app and the app's alarm about the
+/// missing calls.
 const APP_ALARM_DELAY_MS_MAX: u64 = 30 * 60_000;
 
 /// A lasting change in the outcomes of requests or background work, as read from the bundle.
@@ -48,9 +48,11 @@ struct LastingChange {
     import_sources: Vec<Resource>,
 }
 
-/// Merges the lasting changes into `current_findings`. A change that an alarm explains is added to
-/// that alarm's finding. A change that is a fault (a failure or slowdown), or has caused alarms,
-/// becomes a new finding. Returns the remaining changes, which may be intentional.
+/// Merges the bundle's lasting changes into `current_findings`:
+/// - A change that an alarm explains is added to that alarm's finding.
+/// - A change that is a failure or a slowdown, or that has caused alarms, becomes a new finding.
+///
+/// Returns the remaining changes, which may be intentional.
 pub(super) fn correlate(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -106,8 +108,9 @@ pub(super) fn correlate(
 /// Reports external servers that were failing and have recovered. The app's alarms usually outlast
 /// such a failure, and would otherwise appear with no cause.
 ///
-/// An export's alarms are listed as consequences of the failure if the export calls the server, and
-/// the errors of both ended at the same time.
+/// The alarms about an export are moved from `current_findings` to the server's finding, as its
+/// consequences. This requires that the export calls the server, and that the errors of both
+/// stopped at about the same time.
 fn recovered_server_findings(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -184,8 +187,8 @@ fn recovered_server_findings(
 
 /// The lines that describe `alarm` when it is listed as a consequence of another finding.
 fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
-    // Dead-lettered jobs and parked (set-aside) sink deliveries need an operator's action even
-    // after their cause is fixed, so keep the advice for them.
+    // Keep the advice for dead-lettered jobs and sink deliveries. They need an operator's action
+    // even after the cause is fixed.
     let outlasts_cause = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
     let line = if outlasts_cause {
         format!("{} {}", alarm.cause, alarm.to_do)
@@ -195,8 +198,8 @@ fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
     [line].into_iter().chain(alarm.consequences)
 }
 
-/// Adds each recent error to the finding about the affected export, queue, task or sink. If there
-/// is no such finding, a recurring error of the app gets a new one.
+/// Adds each recent error to the alarm finding about the affected export, queue, task or sink. A
+/// recurring app error that matches no finding gets a new one.
 fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
     for error in document_items(documents, "outcomes", "/errors") {
         let reason = text_at(error, "/reason");
@@ -208,9 +211,9 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
         }
 
         let resources = known_resources(error, "/resources");
-        // The error's first resource is the component that failed. The other resources also link
-        // the error to a finding, except for `Resource::APP`. Every finding about the app lists
-        // that resource, so the error would match them all.
+        // An error matches a finding if they share a resource. `Resource::APP` counts only if it is
+        // the error's first resource, which is the component that failed. Without this restriction,
+        // the error would match every finding about the app.
         let is_error_resource = |resource: &Resource| {
             resources.first() == Some(resource)
                 || (*resource != Resource::APP && resources.contains(resource))
@@ -410,9 +413,8 @@ impl LastingChange {
                     .all(|resource| self.affected_resources.contains(resource))
         };
 
-        // These three alarms report failures, so a mere slowdown does not explain them. Neither
-        // does a change that began long after the alarm, which is common because they can stay
-        // raised for a long time.
+        // These three alarms report failures, so a slowdown does not explain them. They can also
+        // stay raised for a long time, so ignore a change that began long after the alarm.
         let is_failure_alarm = matches!(
             code,
             Code::JobsDead | Code::SinkParked | Code::RequestsRefused
@@ -450,9 +452,9 @@ impl LastingChange {
                 .any(|(alarm_code, kind)| alarm_code == code && affects_all_of_kind(kind))
     }
 
-    /// Whether this change may have caused an alarm that a stateful object of the app raised. That
-    /// is possible if devices' calls to the app began to fail shortly before the alarm. The app
-    /// never sees those calls, so its alarm cannot name their failure as the cause.
+    /// Whether this change may have caused an alarm that one of the app's stateful objects raised.
+    /// This is the case if devices' calls to the app began to fail shortly before the alarm. The
+    /// alarm cannot name that cause itself, because the failed calls never reach the app.
     fn may_explain_app_alarm(&self, alarm: &Finding) -> bool {
         // The refusals must affect a whole fleet (a group of devices). One refused device cannot
         // explain an alarm about the other devices.

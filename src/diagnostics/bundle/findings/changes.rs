@@ -1,7 +1,8 @@
 //! Derives findings from recorded changes, for a diagnostics bundle's report. The findings cover
 //! imports with changed columns, buckets removed from a sink, scheduled or paused work, and the
-//! latest changes to data and settings. A sink streams changed values to an external system, the
-//! receiver.
+//! latest changes to data and settings.
+//!
+//! A *sink* streams changed values to an external system, its *receiver*.
 
 use serde_json::Value;
 
@@ -32,9 +33,8 @@ fn timeline_changes(bundle_files: &Documents) -> Vec<SuspectChange> {
         .collect()
 }
 
-/// Adds to `finding` the suspects (recorded changes that may explain `alarm`), and advice that
-/// support staff can pass on to the customer. Handles only alarms that clients, the app or the
-/// configuration may have caused. Alarms about a faulty machine are skipped.
+/// Adds suspects and advice to `finding`. Suspects are recorded changes that may explain `alarm`.
+/// Does nothing unless clients, the customer's app or the configuration may have caused the alarm.
 pub(super) fn add_suspects_and_advice(
     bundle_files: &Documents,
     alarm: &Value,
@@ -76,9 +76,9 @@ pub(super) fn add_suspects_and_advice(
     };
     let mut changes = timeline_changes(bundle_files);
 
-    // An `app_failing` alarm that names no machine means that the app (the customer's deployed
-    // code) was rolled back. List no suspects for it. The alarm's text already names both versions,
-    // and the rollback in the timeline is the result of the failure, not its cause.
+    // An `app_failing` alarm that names no machine reports a rollback of the app, and its text
+    // names both versions. List no suspects, or else the rollback itself would be blamed for the
+    // failure.
     if code == Code::AppFailing
         && facts.machine.is_none()
         && alarm.get("node").is_none_or(Value::is_null)
@@ -87,8 +87,8 @@ pub(super) fn add_suspects_and_advice(
         changes.clear();
     }
 
-    // Drop a change from the suspects if requests like the refused ones still succeeded long after
-    // it. Such a change did not cause the refusals.
+    // A change did not cause the refusals if it was made well before the first refusal, and similar
+    // requests still succeeded long after it.
     if matches!(code, Code::AccessRefused | Code::RequestsRefused)
         && let Some(success_ms) = last_success_ms(bundle_files, &facts.resources)
     {
@@ -154,8 +154,8 @@ fn last_success_ms(bundle_files: &Documents, refused_resources: &[Resource]) -> 
 }
 
 /// Returns a line of evidence if the receiver of one of `sinks` has rejected deliveries. The alarm
-/// `sink_parked` says only that deliveries were parked (dead-lettered), which an operator's command
-/// can also cause.
+/// `sink_parked` alone does not prove that, because an operator can also park (dead-letter)
+/// deliveries.
 fn describe_rejected_deliveries(bundle_files: &Documents, sinks: &[Resource]) -> Option<String> {
     let is_rejection = |series: &&Value| {
         let sink = ResourceKind::Sink.named(&text_at(series, "/object"));

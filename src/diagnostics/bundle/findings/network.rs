@@ -64,7 +64,8 @@ fn find_machine(documents: &Documents, node: u64) -> Option<&Value> {
 }
 
 /// Explains a `member_vanished` alarm, which means that a machine stopped responding for no known
-/// reason. Returns `None` for other alarms, or if the other machines' observations disagree.
+/// reason. The explanation is derived from how the other machines' connection attempts fail.
+/// Returns `None` for other alarms, or if those attempts are inconclusive.
 pub(super) fn explain_vanished_member(documents: &Documents, alarm: &Value) -> Option<Finding> {
     if text_at(alarm, "/code") != "member_vanished" {
         return None;
@@ -202,9 +203,8 @@ impl LossyLinks {
 /// bad link cannot show which end is at fault.
 pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
     let mut links = all_peer_links(documents);
-    // Ignore links to a machine that is down, because their ping statistics are stale. A peer
-    // counts as down if the last attempt to connect to it failed, unless the link has broken
-    // repeatedly.
+    // Ignore links to a machine that is down, because their ping statistics are stale. A failed
+    // connection attempt means that the peer is down, unless the link has broken repeatedly.
     links.retain(|link| {
         link.peer.answered_pings > 0
             && (link.peer.connect_failure.is_none() || link.peer.broken_connections > 1)

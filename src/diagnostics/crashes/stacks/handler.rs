@@ -2,8 +2,8 @@
 //! thread's registers and stack to a buffer, which the supervisor (the parent process) reads.
 //!
 //! A signal may arrive inside the allocator or with any lock held, so the handlers only make system
-//! calls. They copy the stack by passing its address to `pwrite`, which returns an error if the
-//! stack pointer is corrupt. Reading the stack directly would cause a second fault in that case.
+//! calls. They copy the stack with `pwrite`, which returns an error if the stack pointer is
+//! corrupt. A direct read would cause a second fault.
 #![expect(
     unsafe_code,
     reason = "signal handlers have no safe interface (ADR 49)"

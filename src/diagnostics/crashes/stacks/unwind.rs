@@ -19,8 +19,8 @@ use ringfort_base::{module_name, program};
 /// runtime, or repeat a recursion.
 const FRAMES_MAX: usize = 48;
 
-/// The size of an address block. Function symbols are grouped into blocks by start address, for
-/// lookups by address. Grouping the symbols is faster than sorting them.
+/// For lookups by address, functions are grouped by start address into blocks of this size.
+/// Grouping the symbols is faster than sorting them.
 const BLOCK_BYTES: u64 = 64 * 1024;
 
 pub(super) struct Unwinder<'a> {

@@ -36,9 +36,9 @@ impl SampleBuffers {
         }
     }
 
-    /// Loads the stored history. The monotonic clock restarts with the process, so new samples need
-    /// an offset to follow the stored ones. This sets the offset to the last stored sample's
-    /// monotonic time plus the downtime.
+    /// Loads the stored history. Also sets `monotonic_offset_ms`, because the monotonic time
+    /// restarts at zero with each process. New samples then follow the stored ones, with a gap for
+    /// the downtime.
     pub(super) fn restore(&mut self, stored: StoredHistory, now_ms: u64) {
         let Some(last_sample) = stored.minutes.last() else {
             return;

@@ -1,7 +1,6 @@
-//! Builds the load report that a node sends to its peers. The report has the request rate, the disk
-//! space, the CPU load, the progress of incoming partition transfers (handoff), and digests for
-//! comparing replicas. The report is rebuilt each time the counters are sampled for the console's
-//! charts.
+//! Builds the load report that a node sends to its peers, each time the counters are sampled. The
+//! report has the request rate, the disk space, the CPU load, the progress of incoming handoffs,
+//! and digests for comparing replicas.
 
 use std::sync::atomic::Ordering;
 

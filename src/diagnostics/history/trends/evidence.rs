@@ -1,11 +1,12 @@
-//! Turns groups of related symptoms into findings ([`LastingChange`]), by adding evidence.
+//! Turns groups of related symptoms into findings ([`LastingChange`]), by adding evidence: the
+//! errors of the affected components, and suspects.
 //!
-//! A symptom is a `Trend`: a sustained shift in a metric series, such as a rise in failed requests.
-//! A `SymptomGroup` holds the symptoms of one cause. Its `lead` is the root symptom, and its
-//! `effects` follow from the lead.
-//!
-//! There are two kinds of evidence: the errors of the affected components, and suspects. A suspect
-//! is a change to configuration or data that was made when the symptoms began.
+//! - A *symptom* is a `Trend`: a sustained shift in a metric series, such as a rise in failed
+//!   requests. A symptom that is a failure or a slowdown is called a *fault*.
+//! - A `SymptomGroup` holds the symptoms of one cause. Its `lead` is the root symptom, and its
+//!   `effects` follow from the lead.
+//! - A *suspect* is a change to configuration or data that was made when the symptoms began.
+//! - The *app* is the customer's deployed code, and an *export* is one of its functions.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -30,8 +31,7 @@ use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 
 /// The maximum number of findings to report. [`OutcomesView::series`] still lists every series.
 const FINDINGS_MAX: usize = 20;
-/// The maximum number of effects that a finding lists. The same limit applies to its related trends
-/// (those that began at about the same time).
+/// A finding lists at most this many of its group's `effects`, and as many of its `related` trends.
 const RELATED_TRENDS_MAX: usize = 8;
 const OTHER_SERIES_MAX: usize = 3;
 const ERRORS_MAX: usize = 3;
@@ -40,8 +40,8 @@ const CRASH_COUNT_MIN: u64 = 3;
 /// A client's writes to a bucket are a suspect only if they began together with the symptom, after
 /// a pause of at least this many seconds.
 const IDLE_BEFORE_WRITES_S: u64 = 60;
-/// If client errors exceed this share of all requests, they count as a failure of the whole
-/// cluster. An example is a whole group of devices that is refused after losing its sign-in key.
+/// If client errors exceed this share of all requests, they rank as high as failures of the
+/// cluster. This happens, for example, if a whole group of devices loses its sign-in key.
 const WIDESPREAD_ERROR_SHARE: f64 = 0.2;
 const MINUTE_S: u64 = 60;
 
@@ -82,10 +82,9 @@ impl ClusterEvidence<'_> {
         let mut merged_causes: Vec<(SymptomGroup, Suspects)> = Vec::new();
         for mut cause in causes.into_iter().take(FINDINGS_MAX) {
             let mut suspects = self.select_suspects(&cause, &changes);
-            // If the lead is a "not found" result after a change to the app (the customer's
-            // deployed code), make the first effect the lead. Such a miss is weak evidence: the new
-            // version may read an optional key that is absent, and then fail for an unrelated
-            // reason.
+            // After a change to the app, a "not found" result is weak evidence. The new version may
+            // read an optional key that is absent, and then fail for an unrelated reason. So make
+            // the first effect the lead.
             let may_be_harmless_miss =
                 cause.lead.change == ChangeKind::Fails && !cause.lead.series.is_failure();
             if may_be_harmless_miss
@@ -172,9 +171,8 @@ impl ClusterEvidence<'_> {
             alarm_code
         };
 
-        // If requests for a document are refused, do not suspect a write to that document. A
-        // document's content never causes a refusal. The write was merely the last request to
-        // succeed.
+        // Do not suspect a write to a document if requests for that document are refused. Its
+        // content never causes a refusal, so the write was merely the last request to succeed.
         let is_refused_by_document = lead.series.kind == SeriesKind::Document
             && lead.series.is_client_request()
             && lead.series.is_error_code();
@@ -197,9 +195,9 @@ impl ClusterEvidence<'_> {
             self.add_changed_task(lead, &resources, &changes, &mut suspects);
         }
 
-        // If an export (a function of the app) or an external server had no calls before the fault
-        // began, it is not known to have worked. So do not claim that a change broke it. Keep
-        // `linked_changes` only if nearly all of its calls have failed.
+        // An export or an external server that had no calls before the fault is not known to have
+        // worked, so do not claim that a change broke it. Still list the `linked_changes` if nearly
+        // all of its calls have failed.
         if lead.is_fault() && lead.series.kind.belongs_to_app() {
             let periods = self
                 .traffic
@@ -216,10 +214,9 @@ impl ClusterEvidence<'_> {
         suspects
     }
 
-    /// For reads of missing keys, adds a change of a scheduled task to `suspects`. The changed task
-    /// may have stopped refreshing keys that have a TTL. The change counts only if the writes to
-    /// the bucket stopped with it. It may precede the misses by a whole TTL, so it can be older
-    /// than other suspects.
+    /// For reads of missing keys, suspects a change to a scheduled task if writes to the bucket
+    /// stopped at that change. The task may have been refreshing keys that have a TTL, so the
+    /// change can precede the misses by a whole TTL.
     fn add_changed_task(
         &self,
         miss_trend: &Trend,
@@ -353,9 +350,8 @@ impl ClusterEvidence<'_> {
         }
 
         let errors = self.view.errors.iter().filter(|error| {
-            // Ignore rare crashes of the app's process, which are probably unrelated. They would
-            // pass the check of `affected` below, because `affected` contains the app whenever any
-            // of the app's code fails or is slow.
+            // Ignore rare crashes of the app's process, which are probably unrelated. Without this
+            // check, they would be listed for every fault in the app's code.
             let is_isolated_crash =
                 error.resources.first() == Some(&Resource::APP) && error.count < CRASH_COUNT_MIN;
             cause.has_fault()
@@ -429,9 +425,9 @@ impl ClusterEvidence<'_> {
         }
     }
 
-    /// Returns the condition that explains a drop in throughput or a growing backlog, such as a
-    /// hung worker. Such a condition blocks work without causing errors. Returns `None` for work
-    /// that runs and fails.
+    /// If the lead is a drop in throughput or a growing backlog, returns the condition that
+    /// explains it. Such a condition, for example a hung worker, blocks work without causing
+    /// errors.
     fn blocking_condition(&self, cause: &SymptomGroup) -> Option<BlockingCondition> {
         let series = &cause.lead.series;
         let is_stalled =
@@ -455,8 +451,8 @@ impl ClusterEvidence<'_> {
         known_condition.or_else(|| self.detect_hung_workers(component))
     }
 
-    /// Detects queue workers that hang in a job. A worker sends a job report to finish an attempt
-    /// or to extend its lease. If reports arrive but no attempt finishes and no job is taken, the
+    /// Detects queue workers that hang in a job. Workers send a report either to finish an attempt
+    /// or to extend a lease. If reports arrive while no attempt finishes and no job is taken, the
     /// workers are only extending leases.
     fn detect_hung_workers(&self, queue: Resource) -> Option<BlockingCondition> {
         let has_recent_calls = |select: &dyn Fn(&Series) -> bool| {
@@ -527,11 +523,11 @@ impl ClusterEvidence<'_> {
     }
 }
 
-/// Whether `writes` may have caused `symptom` in the same bucket. This is a guess, because the
-/// written keys are unknown. Writes are blamed, with two exceptions:
-/// - Writes never explain refused requests.
-/// - An upload may only have added a file that nobody reads. An upload that replaces a file in use
-///   by devices is in the timeline, so it is already a suspect.
+/// Whether `writes` may have caused `symptom` in the same bucket. The written keys are unknown, so
+/// this assumes that they did, except in two cases:
+/// - The symptom is refused requests, which writes never explain.
+/// - The writes are uploads, which may only have added files that nobody reads. An upload that
+///   replaces a file in use is already a suspect, because the timeline records it.
 fn may_cause(writes: &Series, symptom: &Series) -> bool {
     let is_refused = symptom.is_client_request()
         && symptom.kind == SeriesKind::Bucket
@@ -546,9 +542,8 @@ fn have_calls_stopped_at_change(periods: &[Period], change_age_s: u64, onset_age
     let last_before_onset = periods
         .iter()
         .find(|period| period.calls > 0.0 && period.age_s >= onset_age_s);
-    // The keys expired `change_age_s - onset_age_s` seconds after the change, which estimates their
-    // TTL. A task that kept them alive must have written within one TTL before the change. Allow at
-    // least a minute.
+    // The time from the change to the onset estimates the keys' TTL. A task that kept the keys
+    // alive must have written within one TTL before the change. Allow at least a minute.
     last_before_onset.is_some_and(|period| {
         period.start_age_s() >= change_age_s
             && period.age_s <= change_age_s + (change_age_s - onset_age_s).max(MINUTE_S)
@@ -557,9 +552,8 @@ fn have_calls_stopped_at_change(periods: &[Period], change_age_s: u64, onset_age
 
 /// Returns the range of ages at which a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
-    // A fault (a failure or slowdown) began within the first time slot that shows it, so the slot's
-    // length limits the precision. The history's recent slots are `STEP_S` long. After about half
-    // an hour, they are merged into longer slots.
+    // A fault began within the first time slot that shows it. Slots are `STEP_S` long for about
+    // half an hour, and are then merged into longer ones.
     let slot_s = if trend.is_fault() && trend.age_s <= 25 * 60 {
         STEP_S
     } else {
@@ -582,9 +576,9 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
         return Impact::ClientRefused;
     }
 
-    // Count calls of the app's HTTP handler as client requests. If each device has its own token,
-    // the requests are split over many small series. Only the handler's series then has enough
-    // calls to show a fault.
+    // Count calls of the app's HTTP handler as client requests, because a fault may show only in
+    // the handler's series. If each device has its own token, the devices' own series are each too
+    // small to show it.
     let is_handler =
         trend.series.kind == SeriesKind::Export && trend.series.object == HTTP_HANDLER_EXPORT;
     match (
@@ -599,9 +593,8 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     }
 }
 
-/// Whether `trend` is an apparent rise caused by the loss of a machine. That machine's clients have
-/// moved to other machines, which now count their requests. The counts of their earlier requests
-/// were lost with the machine, so the total only seems to rise.
+/// Whether `trend` is only an apparent rise, caused by the loss of a machine. Other machines now
+/// count the requests of its clients, but the earlier counts were lost with the machine.
 fn is_caused_by_lost_machine(trend: &Trend, timeline: &[EntryView], now_ms: u64) -> bool {
     let onset_ms = now_ms.saturating_sub(trend.age_s * 1000);
     let losses = timeline.iter().filter(|entry| {

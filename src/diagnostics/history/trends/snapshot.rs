@@ -1,6 +1,6 @@
-//! Collects from all machines the outcomes (the results that clients got) and the dependencies
-//! between components, such as which queue calls which app function. Analyzes both into a
-//! [`Snapshot`], which is cached for the console pages that update live.
+//! Builds a [`Snapshot`], an analysis of the whole cluster's request outcomes, and caches it for
+//! the console pages that update live. The analysis also uses the dependencies between components,
+//! such as which queue calls which app function.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -179,9 +179,8 @@ impl Trends {
 
 fn merge_histories(counts: &[History], durations: &[History]) -> Traffic {
     // Find how far back every counted outcome also has a duration. Older releases recorded only
-    // counts, so an upgraded machine has a shorter history of durations than of counts. The
-    // shortest such history is the limit. A newly joined machine sets no limit, because both of its
-    // histories are equally short.
+    // counts, so an upgraded machine's durations cover less time than its counts. Only such
+    // machines limit the span.
     let covered_s = |part| MergedHistory::from_histories(std::slice::from_ref(part)).covered_s();
     let covered_spans = counts
         .iter()

@@ -23,7 +23,7 @@ const DAY_S: u64 = 86_400;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Outcomes")]
 pub struct OutcomesView {
-    /// The lasting changes, the most informative first.
+    /// The lasting changes, ordered by impact, worst first.
     pub changes: Vec<LastingChange>,
     /// A note on what the analysis cannot determine, for example because the history is short. May
     /// be empty.
@@ -63,8 +63,9 @@ pub struct LastingChange {
     pub shortly_before: Vec<String>,
     #[serde(default)]
     pub impact: Impact,
-    /// An explanation of the result code, followed by the resources that the entries in `linked`
-    /// modified. May be empty.
+    /// Why the change happened, if known. This is either a condition that blocks work, such as a
+    /// hung worker, or an explanation of the result code followed by the resources that the entries
+    /// in `linked` modified. May be empty.
     #[serde(default)]
     pub trigger: String,
     /// The effects of the change on dependent components.

@@ -18,7 +18,7 @@ use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, ObjectIdPage};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::mail::{MailOptions, sanitize_header};
 
-/// Once a scan's unsent ids take this many bytes, the scan pauses until the next digest is sent.
+/// Once a scan's unsent ids take this many bytes, the scan pauses until the next digest is queued.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 
 /// Holds one `AlarmScan` for each alarm that is raised or still has unsent object ids.
@@ -134,9 +134,9 @@ impl Digests {
             }
             let (subject, text) = compose_digest(alarm, unsent_ids.len());
 
-            // The recipients in `mail_to` learn of the first object from the ordinary alarm mail.
-            // They need a count only if further objects have raised the alarm. That is the case if
-            // several ids are unsent, or if the ordinary mail has already been sent.
+            // The recipients in `mail_to` already learn of the first object from the ordinary alarm
+            // mail. Send them a count only for further objects: when several ids are unsent, or
+            // when the ordinary mail has already been sent.
             let needs_count_mail = unsent_ids.len() > 1
                 || mailed_alarms.contains(&AlarmKey {
                     code: Code::AppAlarm,

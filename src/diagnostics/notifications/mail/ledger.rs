@@ -16,9 +16,8 @@ use ringfort_store::data_dir;
 
 /// The hourly limit on mails about alarms and crashes. Further mails would add no information.
 const MAILS_PER_HOUR_MAX: u32 = 6;
-/// A digest is a mail about an app-defined alarm: it lists the hosted app's stateful objects that
-/// have raised the alarm. Each alarm may send this many digests in a burst, and then one per
-/// [`DIGEST_INTERVAL_MS`].
+/// Each app-defined alarm may send this many digests in a burst, and then one per
+/// [`DIGEST_INTERVAL_MS`]. A digest is a mail about the app's objects that have raised the alarm.
 const DIGEST_BURST: u64 = 3;
 const DIGEST_INTERVAL_MS: u64 = 600_000;
 
@@ -114,11 +113,11 @@ impl MailLedger {
     /// Returns whether the alarm's rate limit allows a digest now, and counts the digest if so.
     /// Digests do not count towards the hourly limit for the cluster's own alarms.
     pub(super) fn try_count_digest(&mut self, alarm_subject: String, now_ms: u64) -> bool {
-        // Each alarm has a token bucket, stored as the time at which it is full again
-        // (`refilled_at_ms`). Each digest postpones that time by one interval. Remove the times
-        // that have passed, because those token buckets are full. Also remove those after
-        // `refill_max_ms`, which only a wrong clock can produce.
+        // Each alarm has a token bucket, stored as the time at which it is full again. Each digest
+        // postpones that time by one interval.
         let refill_max_ms = now_ms + DIGEST_BURST * DIGEST_INTERVAL_MS;
+        // Drop the token buckets that are full, and those whose refill time is so late that it must
+        // come from a wrong clock.
         self.digest_refill_times
             .retain(|_, refilled_at_ms| (now_ms..=refill_max_ms).contains(refilled_at_ms));
 

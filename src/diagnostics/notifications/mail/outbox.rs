@@ -106,8 +106,8 @@ impl PendingRetry {
 }
 
 impl DeliveryState {
-    /// Records the result of a session with the relay. Stores a failure that blocks all mail in
-    /// `blocking_failure`. Returns a failure that affects only the current mail.
+    /// Records the result of a session with the relay. A failure that blocks all mail is stored in
+    /// `blocking_failure`. Any other failure is returned, and affects only the current mail.
     fn record_session(&mut self, result: Result<(), RelayFailure>) -> Option<RelayFailure> {
         let previous = self.blocking_failure.take();
         match result {

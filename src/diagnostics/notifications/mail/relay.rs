@@ -320,11 +320,10 @@ impl Connector<'_> {
         };
 
         if authorities.is_some() && is_certificate_error(&error) {
-            // The setting `mail_ca` may hold the relay's own certificate instead of a CA
-            // certificate, and validation then fails. So reconnect without validation, and accept
-            // the relay only if its certificate is one of those in `mail_ca`. This is safe: lettre
-            // still checks that the relay has the private key, and only the SMTP greeting is sent
-            // before the certificates are compared.
+            // Validation fails if the setting `mail_ca` holds the relay's own certificate instead
+            // of a CA certificate. To support that, reconnect without validation and require a
+            // certificate that is in `mail_ca`. This is safe: the handshake still proves that the
+            // relay has the private key, and no password or mail is sent before the comparison.
             let non_validating_tls = tls
                 .dangerous_accept_invalid_certs(true)
                 .dangerous_accept_invalid_hostnames(true)

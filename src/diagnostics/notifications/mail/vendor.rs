@@ -1,6 +1,5 @@
-//! Sends the mails related to check-ins. In a check-in, the cluster sends the vendor a periodic
-//! summary of its status. `mail_summary` mails that summary, and `mail_notice` notifies the
-//! customer's admins.
+//! Mails check-ins, the status summaries that the cluster periodically sends to the vendor. Also
+//! mails notices to the customer's admins.
 
 use lettre::message::{MultiPart, SinglePart};
 

@@ -23,11 +23,11 @@ use ringfort_runtime::settings::SyslogServer;
 use ringfort_runtime::worker;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a connection must stay open before its messages count as delivered. A load balancer
-/// whose server is down retries for some seconds, and then closes the connection. If that happened
-/// just after we closed our half, it would look like a confirmation. So this value is chosen such
-/// that no common load balancer gives up between `HOLD_DURATION` and
-/// `HOLD_DURATION + CLOSE_TIMEOUT`.
+/// How long a connection must stay open before its messages count as delivered.
+///
+/// A load balancer whose server is down closes the connection after some seconds. Just after our
+/// own close, that would look like a confirmation. So no common load balancer timeout may lie
+/// between `HOLD_DURATION` and `HOLD_DURATION + CLOSE_TIMEOUT`.
 const HOLD_DURATION: Duration = Duration::from_millis(12_500);
 /// After we close our half, the server must close its half within this time to confirm the
 /// messages.
@@ -260,8 +260,8 @@ fn stalled_reader_error() -> io::Error {
     io::Error::other("it takes the connection, but does not read to the end")
 }
 
-/// Connects to the server directly. The hosted app's outgoing calls are subject to an allow list
-/// (`may_call`) and a proxy. Neither applies here, because an admin has chosen this server.
+/// Connects to the server directly. The allow list and the proxy for the hosted app's outgoing
+/// calls do not apply, because an admin has chosen this server.
 async fn connect(
     SyslogServer {
         url, authorities, ..

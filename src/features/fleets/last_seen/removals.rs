@@ -41,7 +41,8 @@ impl Removals {
         }
     }
 
-    /// Whether the last-seen table should be saved, so that this file can be emptied or repaired.
+    /// Whether the removals file is non-empty or damaged. Only a save of the last-seen table resets
+    /// that file.
     pub(super) fn needs_table_save(&self) -> bool {
         self.is_file_damaged || !self.devices.is_empty()
     }

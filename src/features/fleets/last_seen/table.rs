@@ -63,9 +63,9 @@ pub(super) struct ContactTable {
 struct FleetTable {
     contacts: BTreeMap<Box<str>, Contact>,
     all_time_sample: DeviceSample,
-    /// One sample for each recent period of [`ACTIVE_WINDOW_S`] seconds, keyed by the period's
-    /// number. They are used to count active devices. `all_time_sample` is too sparse for that: if
-    /// only a few devices among a million are active, it probably contains none of them.
+    /// The samples for counting active devices: one for each recent period of [`ACTIVE_WINDOW_S`]
+    /// seconds, keyed by the period's number. `all_time_sample` is too sparse for this count: it
+    /// would probably miss a few active devices among a million.
     recent_samples: BTreeMap<u32, DeviceSample>,
 }
 

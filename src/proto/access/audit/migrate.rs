@@ -168,7 +168,7 @@ pub(crate) fn resources_in_text(text: &str) -> Vec<Resource> {
     let named_resources = unquoted_parts
         .zip(quoted_parts)
         .filter_map(|(preceding_text, name)| {
-            // Skip a token's id, which may stand between the kind and the name, as in "token 7, `d`".
+            // Skip a token's id between the kind and the name, as in "token 7, `d`".
             let is_id_with_comma = |word: &str| {
                 word.strip_suffix(',')
                     .is_some_and(|digits| digits.parse::<u64>().is_ok())

@@ -1,6 +1,6 @@
 //! Tests the encoding of an app object's row (its stored value), and the rules for turns (method
-//! calls and timer runs). These rules span more time than a run of the cluster simulator. A put is
-//! a write or job that a method requests, and a backlog consists of undelivered puts.
+//! calls and timer runs). These rules involve longer time spans than the cluster simulator covers.
+//! A put is a write or job that a method requests, and a backlog consists of undelivered puts.
 
 use super::{Json, ObjectChange, ObjectRow, Refusal, Trigger, Turn, TurnStep};
 use crate::app::row::REPEATED_FAILURE_ALARM;

@@ -8,9 +8,10 @@
 //! ```
 //!
 //! The pause lets writes in flight arrive. The quiet period is the time without writes after which
-//! a Merkle root is considered stable. The estimate is usually too long, because it assumes that
-//! each step handles the whole partition. The estimate is too short if a comparison fails (a lost
-//! response, a full disk), because the repair then restarts only in the next round.
+//! a Merkle root is considered stable.
+//!
+//! The estimate is usually too long, because it assumes that each step handles the whole partition.
+//! It is too short if a comparison fails, because the repair then restarts in the next round.
 
 use crate::cluster::exchange::RECHECK_DELAY_MS;
 use ringfort_base::limits::{

@@ -28,9 +28,9 @@ pub struct CopyState {
     pub differs_since_ms: Option<u64>,
     /// When the roots last differed.
     last_differed_ms: u64,
-    /// When the last gap in the exchange of roots ended, for example because the other owner came
-    /// back up. A gap is at least [`UNCOMPARED_AFTER_MS`] without a differing root.
-    /// `pairs_differing_for` ignores the time before this, so that downtime does not count.
+    /// When differing roots last arrived after a gap of at least [`UNCOMPARED_AFTER_MS`].
+    /// `pairs_differing_for` ignores the time before this, so that an owner's downtime does not
+    /// count.
     exchange_resumed_ms: u64,
     /// When the last comparison ended.
     last_compared_ms: Option<u64>,

@@ -19,7 +19,7 @@ pub(super) struct SwimIdentity {
 }
 
 impl SwimIdentity {
-    /// Returns a wildcard identity, to address a node from which no message has arrived yet. Every
+    /// Returns a wildcard identity, to address a node whose current incarnation is unknown. Every
     /// incarnation of the node accepts messages addressed to this identity.
     pub(super) fn any_incarnation(node: NodeId) -> Self {
         Self {

@@ -1,6 +1,5 @@
-//! The failure detector's view of one peer: its status (such as up or down), the time of and reason
-//! for that status, its connection, and its last gossiped report. The *observer* is the node that
-//! holds the view.
+//! The failure detector's view of one peer: whether it is up, since when and why, the state of its
+//! connection, and its last gossiped report. The *observer* is the node that holds the view.
 
 use std::time::Duration;
 

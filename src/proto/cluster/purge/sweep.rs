@@ -16,17 +16,16 @@ use ringfort_base::id::{BucketId, PartitionId};
 /// Expiry times are rounded up to slots of this length, so that purges are batched. Also, extending
 /// an expiry within its slot needs no new row.
 const SLOT_SECONDS: u64 = 600;
-/// The minimum and maximum pause between two sweeps. Within these bounds, the pause is half the
-/// time for which the section has been busy.
+/// The pause between two sweeps is half the time for which the section has been busy, within these
+/// bounds. `PAUSE_MS_PER_UNPURGED_ROW` can raise the maximum.
 const PAUSE_MS_MIN: u64 = 10_000;
 const PAUSE_MS_MAX: u64 = 600_000;
-/// Every sweep rereads the rows that cannot be purged. To limit that work, the maximum pause is at
-/// least this long per such row. At that pause, a partition rereads about 10 rows a second, and all
-/// 256 partitions about 2,560.
+/// The maximum pause is at least this long per row that could not be purged, because every sweep
+/// rereads those rows. At the maximum pause, a partition rereads about 10 rows a second.
 const PAUSE_MS_PER_UNPURGED_ROW: u64 = 100;
 /// The maximum pause, however many rows are unpurged.
 const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
-/// A section no longer counts as busy once it has had no due rows for this long.
+/// A section no longer counts as busy once it has had no due rows for this long after a pause.
 const IDLE_AFTER_MS: u64 = 300_000;
 
 /// A section of the due index. The discriminants are stored, so they must not change.

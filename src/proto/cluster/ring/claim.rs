@@ -28,16 +28,15 @@ mod shares;
 #[cfg(test)]
 mod tests;
 
-/// The number of leading list positions that are assigned together. Most buckets have three
-/// replicas, so reordering the nodes in these positions moves no data.
+/// The number of leading list positions that are assigned together. For the usual bucket with three
+/// replicas, reordering the nodes in these positions moves no data.
 const LEADING_POSITIONS: usize = 3;
 
 /// The cost of a move: assigning a partition to a node that did not own it.
 const MOVE_COST: u64 = 1;
 /// The cost of exceeding a node's share (the number of partitions that its weight entitles it to).
-/// One run of `fill_positions` makes fewer than 2^10 moves, so this cost exceeds that of all moves
-/// together. Balance thus takes priority over avoiding moves. The limits on owners per zone need no
-/// cost, because they are hard constraints.
+/// It exceeds the cost of all moves in one run of `fill_positions` (fewer than 2^10), so balance
+/// takes priority over avoiding moves.
 const OVER_SHARE_COST: u64 = 1 << 20;
 
 /// Computes the preference lists of all partitions. Each list contains every node with a nonzero
@@ -207,7 +206,7 @@ impl ClaimInput {
         }
 
         // Each unit of flow is one assignment. It runs from a partition through a zone to the
-        // chosen node.
+        // chosen node. The limit on owners per zone is an edge's capacity, so it is never exceeded.
         let mut assignment_edges = Vec::new();
         for (partition, list) in lists.iter().enumerate() {
             let partition_vertex = flow.add_vertex();

@@ -48,9 +48,8 @@ pub struct Layout {
     pub candidates: BTreeMap<NodeId, Candidate>,
     /// The zones of nodes that are no longer candidates but are still in a list.
     pub leaving_zones: BTreeMap<NodeId, String>,
-    /// The highest layout version that each node has *adopted*, that is, stored durably. Every
-    /// request carries its partition's [`Assignment::epoch`]. A node refuses the request if its
-    /// adopted layout has a higher epoch for that partition.
+    /// The highest layout version that each node has *adopted*, that is, stored durably. A node
+    /// refuses a request whose [`Assignment::epoch`] is older than the one in its adopted layout.
     pub adopted_versions: BTreeMap<NodeId, u64>,
     pub(super) assignments: PerPartition<Assignment>,
 }
@@ -58,8 +57,8 @@ pub struct Layout {
 /// One partition's part of the layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    /// The layout version in which the partition's owners or quorums last changed. Every request
-    /// for the partition carries it.
+    /// The layout version at which the partition's owners or quorums last changed, or at which its
+    /// requests in flight were last invalidated. Every request for the partition carries it.
     pub epoch: u64,
     pub current: PreferenceList,
     /// The next list, which is set only during a transition.
@@ -236,9 +235,9 @@ impl Assignment {
         self.lists().map(move |list| list.write_quorum(replication))
     }
 
-    /// Returns the quorums for a *stable* read: one per list, of size min(R, W). A stable read
-    /// returns a value only after these quorums have stored it. So no later read misses the value,
-    /// even if its write was never acked.
+    /// Returns the quorums that must store a value before a read may return it: one per list, of
+    /// size min(R, W). If R >= W, the value then has as many copies as an acked write. If R < W, a
+    /// later read may still miss a value whose write was never acked.
     pub fn stable_read_quorums(
         &self,
         replication: BucketReplication,
@@ -268,9 +267,8 @@ impl Assignment {
         self.read_list().quorum_rule(replication).covering_size
     }
 
-    /// Returns how many owners must hold a version for every read quorum to include it. If the read
-    /// and write quorums need not overlap, returns the write quorum, which is all that an
-    /// acknowledged write is sure to reach.
+    /// Returns how many owners must hold a version for every read quorum to include it: N-R+1. The
+    /// result is capped at W, because an acked write may be on only W owners.
     pub fn stable_owner_count(&self, replication: BucketReplication) -> usize {
         let rule = self.read_list().quorum_rule(replication);
         let overlapping_count = (rule.owners.len() + 1).saturating_sub(rule.read_size);
@@ -409,8 +407,9 @@ impl Layout {
             .any(|(_, assignment)| is_sole_owner(assignment))
     }
 
-    /// Whether the node is [marked as lost](Self::mark_lost) and has not recovered yet. Also true
-    /// for a node that has never owned anything.
+    /// Whether the node has no adopted version and is synced in no list. That is true from
+    /// [`mark_lost`](Self::mark_lost) until the node's next sync report, and also for a node that
+    /// has never reported.
     pub fn is_lost(&self, node: NodeId) -> bool {
         !self.adopted_versions.contains_key(&node)
             && !self

@@ -220,10 +220,9 @@ impl Assignment {
             .iter()
             .copied()
             .filter(|&replication| list.quorum_rule(replication).owners.contains(&node));
-        // For the current list, skip the buckets whose only owner is this node. Such a bucket has
-        // no source, but also no earlier writes to copy, because it is newer than the end of the
-        // last transition. Had it existed then, the transition would have waited for this node to
-        // become synced.
+        // For the current list, skip the buckets whose only owner is this node. They have no
+        // source, and need none: they were created after the last transition, which would otherwise
+        // have waited for this node to become synced.
         let owned_buckets = owned_buckets
             .filter(|&replication| is_next_list || list.quorum_rule(replication).owners.len() > 1);
         let requirements = owned_buckets.map(|replication| {

@@ -54,9 +54,11 @@ pub enum LayoutChangeError {
 
 impl Layout {
     /// Commits a plan. A partition starts a transition only if its owners or quorum sizes change
-    /// for some bucket. If a transition is in progress, the plan replaces its next list. A plan
-    /// that names the current owners cancels the transition. Both are refused once the next list
-    /// serves reads. An error leaves the layout unchanged.
+    /// for some bucket. An error leaves the layout unchanged.
+    ///
+    /// If a transition is in progress, the plan replaces its next list, or cancels the transition
+    /// by naming the current owners. Once the next list serves reads, a plan that would change its
+    /// owners or quorum sizes for some bucket is refused.
     pub fn commit_plan(
         &mut self,
         plan: Plan,
@@ -161,9 +163,9 @@ impl Layout {
     /// layout version `adopted_version`, and is synced in `synced_lists`. A list is identified by
     /// its partition and its `since_version`.
     ///
-    /// An entry of `synced_lists` is ignored if the partition's epoch exceeds `adopted_version`.
-    /// The entry may be outdated, because `mark_lost` raises the epoch when a node loses its data.
-    /// The node reports again after adopting the epoch.
+    /// An entry of `synced_lists` is ignored if the partition's epoch exceeds `adopted_version`,
+    /// because the node may have lost its data since it sent the report (see `mark_lost`). The node
+    /// reports again after adopting the epoch.
     pub fn handle_sync_report(
         &mut self,
         node: NodeId,
@@ -231,10 +233,9 @@ impl Layout {
     /// merged the data of its [refill sources](Assignment::refill_sources) and reported that it is
     /// synced.
     ///
-    /// Also raises the epochs of the node's partitions, so that writes in flight are refused. This
-    /// node may have acked such a write before losing it. The write may reach the other owners only
-    /// after this node has merged their data, so the refill would miss it. The write would still
-    /// count this node's ack, and succeed with too few copies.
+    /// Also raises the epochs of the node's partitions, so that writes in flight are refused.
+    /// Without this, a write that the node acked and then lost could reach the other owners too
+    /// late for the refill, and succeed with too few copies.
     pub fn mark_lost(&mut self, node: NodeId) {
         self.version += 1;
         self.adopted_versions.remove(&node);
@@ -267,13 +268,13 @@ impl Layout {
     }
 
     /// Lets the cluster continue without `gone_nodes`, which are permanently lost
-    /// (`--accept-loss`). Marks those nodes as unsynced. A partition is *blocked* if it cannot make
-    /// progress without them. Returns the blocked partitions that were forced to continue. These
-    /// may have lost acked writes.
+    /// (`--accept-loss`). Marks them as unsynced, and forces every partition that cannot make
+    /// progress without them to continue. Returns the forced partitions, which may have lost acked
+    /// writes.
     ///
-    /// In a blocked partition, `gone_nodes` are removed from the current list, and the next owners
-    /// merge the data of all remaining owners. If the removal empties the current list, the next
-    /// list's owners become the current owners.
+    /// If the current list of a forced partition no longer covers all acked writes, `gone_nodes`
+    /// are removed from it, and the next owners merge the data of all remaining owners. If no owner
+    /// remains, the next owners become the current owners.
     ///
     /// If all owners in both lists are gone, the partition needs a new plan first.
     pub fn accept_loss(
@@ -397,8 +398,7 @@ impl Assignment {
 
         if let Some(reads_since_version) = next.reads_since_version {
             // A node with an older layout still reads from the current list. Keep that list until
-            // such a read cannot reach a quorum, because too many owners have adopted the newer
-            // epoch and refuse the read.
+            // so many of its owners refuse the older epoch that such a read cannot reach a quorum.
             if !replications.iter().all(|&replication| {
                 self.current
                     .is_unreadable(replication, |node| has_adopted(node, reads_since_version))
@@ -531,10 +531,11 @@ impl NextList {
 }
 
 impl PreferenceList {
-    /// Whether the list can switch to `owners` without a transition. Every bucket must keep the
-    /// same owners and quorum sizes. If a bucket's N, R and W are changing, this must hold under
-    /// both the previous and the latest values. Otherwise a direct switch could leave that change
-    /// half done.
+    /// Whether the list can switch to `owners` without a transition. The list must have no lost
+    /// owners, and every bucket must keep the same owners and quorum sizes.
+    ///
+    /// If a bucket's N, R and W are changing, both the previous and the latest values are checked.
+    /// Otherwise a direct switch could leave that change half done.
     fn can_switch_directly(
         &self,
         owners: &[NodeId],
@@ -551,10 +552,11 @@ impl PreferenceList {
         !self.has_lost_owners && is_equivalent_at(self.since_version) && is_equivalent_at(version)
     }
 
-    /// Switches to `owners` without a transition. The owners that some bucket uses (the first N)
-    /// may only change their order. The owners after them may be replaced, and are all marked as
-    /// synced. That is safe because only a bucket created later can use them, and a new bucket has
-    /// no earlier writes to copy.
+    /// Switches to `owners` without a transition. The leading owners that some bucket uses must be
+    /// the same nodes as before, in any order.
+    ///
+    /// The unused owners are all marked as synced. That is safe because only a bucket created later
+    /// can use them, and a new bucket has no earlier writes to copy.
     fn reorder(&mut self, owners: Vec<NodeId>, replications: &[BucketReplication]) {
         self.owners = owners;
         let used_owner_count = self.used_owner_count(replications);

@@ -1,6 +1,5 @@
-//! Tests the format level (the cluster-wide version of the data formats): when it may rise, and
-//! which releases may join afterwards. Also checks the encoding of commands and of the state
-//! against golden bytes.
+//! Tests when the cluster's format level may rise, and which releases may join afterwards. Also
+//! checks the encoding of commands and of the state against golden bytes.
 
 use crate::applied::Applied;
 use crate::control::members::tests::{admission, one_node_cluster};

@@ -1,6 +1,6 @@
-//! Checks that a cluster can be upgraded to this release. The new release runs the check. If it
-//! fails, the old release displays the error as the reason why the upgrade has stopped. Each error
-//! message therefore includes its remedy on the same line.
+//! Checks that a cluster can be upgraded to this release. The new release runs the check, but the
+//! old release displays any error, as the reason why the upgrade has stopped. So each error message
+//! includes its remedy on the same line.
 
 use crate::control::State;
 use crate::level::FormatLevel;

@@ -2,8 +2,8 @@
 //! has not rolled out yet. The record is stored with the admin
 //! [`operations`](crate::control::operations).
 //!
-//! A pending release is not stored as a paused rollout, because the state holds only one rollout.
-//! The previous rollout would be overwritten, and could no longer be rolled back.
+//! The state holds only one rollout. If a pending release were stored as a paused rollout, it would
+//! overwrite the previous one, which could then no longer be rolled back.
 
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::control::State;
@@ -59,8 +59,8 @@ impl PendingRelease {
 }
 
 impl State {
-    /// Returns the pending release, the version of the release that it would replace, and the time
-    /// of the check.
+    /// Returns the pending release, the version that it would replace, and the time of the check.
+    /// Returns `None` if no release is pending, or if its rollout could not start now.
     pub fn pending_release(&self) -> Option<(PendingRelease, String, u64)> {
         let (
             Detail::Release(pending_release)

@@ -1,25 +1,29 @@
-//! The names of the files of a backup chain. A node cannot decrypt its backups, so the names hold
-//! all that it needs to find a moment, to notice a gap and to verify a file.
+//! Names the files of a backup chain: a full backup (the *base*) and its incremental backups. A
+//! node cannot decrypt its backups, so the names alone must let it find a restore point, detect a
+//! missing increment and verify a file.
 //!
 //! ```text
 //! STEM.backup.gz[.age]                                          the base
 //! increments/STEM/ringfort-TIME-SUM[-EPOCH].base.sha256         the base's time and checksum
 //! increments/STEM/ringfort-TIME-PREVIOUS-SUM.increment.gz[.age] an increment
-//! increments/STEM/ringfort-TIME-PREVIOUS.increment.gz[.age]     one that was uploaded in parts,
-//! increments/STEM/ringfort-TIME-SUM.sha256                      and its checksum
+//! increments/STEM/ringfort-TIME-PREVIOUS.increment.gz[.age]     an increment uploaded in parts
+//! increments/STEM/ringfort-TIME-SUM.sha256                      that increment's checksum
 //! ```
 //!
-//! `TIME` is the time of the file's snapshot in Unix milliseconds, and `PREVIOUS` is the `TIME` of
-//! the file that it builds on. `SUM` is the first half of the file's SHA-256, in hex. Two increments
-//! may build on the same file, if a writer failed before it recorded its increment. Both are valid.
-//! `EPOCH` counts how often the clock was set back before the chain began. It is omitted if 0.
+//! - `TIME` is the time of the file's snapshot, in Unix milliseconds.
+//! - `PREVIOUS` is the `TIME` of the file that it builds on.
+//! - `SUM` is the first half of the file's SHA-256, in hex.
+//! - `EPOCH` counts how often the clock was set back before the chain began. It is omitted if 0.
+//!
+//! Two valid increments may build on the same file, if a writer failed before it recorded the
+//! first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ENCRYPTED_SUFFIX, FILE_NAME_SUFFIX, without_encrypted_suffix};
 use ringfort_base::codec;
 
-/// The folder that holds the folders of all chains, beside their bases.
+/// The parent folder of all chain folders. It is in the same directory as the bases.
 pub const INCREMENTS_FOLDER: &str = "increments";
 const PREFIX: &str = "ringfort-";
 const INCREMENT_SUFFIX: &str = ".increment.gz";
@@ -82,7 +86,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// The increment's name. Without a `checksum`, the increment counts only once the file
+    /// The increment's file name. If `checksum` is `None`, the increment is ignored until the file
     /// [`Self::checksum_name`] exists.
     pub fn name(self, checksum: Option<Checksum>, is_encrypted: bool) -> String {
         let Self { at_ms, previous_ms } = self;
@@ -120,17 +124,18 @@ pub struct ChainFiles {
     pub increments: BTreeMap<u64, IncrementFile>,
 }
 
-/// An increment that a later one builds on is missing.
+/// The error for a missing increment that a later one builds on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
     pub missing_ms: u64,
-    /// The newest moment before the gap that can be restored.
+    /// The time of the newest snapshot before the gap that can be restored.
     pub intact_until_ms: u64,
 }
 
 impl ChainFiles {
-    /// Reads a folder's names and sizes. `None` if the base's checksum is missing: the base is then
-    /// an ordinary backup, whose values need not be of one moment.
+    /// Parses the file names and sizes in a chain's folder. Returns `None` if the base's checksum
+    /// file is missing. Such a base is an ordinary backup, which need not be a point-in-time
+    /// snapshot.
     pub fn parse(listing: &[(String, u64)]) -> Option<Self> {
         let checksums_with = |suffix: &'static str| {
             listing.iter().filter_map(move |(name, _)| {
@@ -173,7 +178,8 @@ impl ChainFiles {
         })
     }
 
-    /// The chain's newest moment that is not after `at_ms`. It may lie behind a gap.
+    /// The time of the chain's newest snapshot at or before `at_ms`. That snapshot may depend on a
+    /// missing increment.
     pub fn moment_until(&self, at_ms: u64) -> Option<u64> {
         let newest_increment = self.increments.range(..=at_ms).next_back();
         let moment_ms = newest_increment.map_or(self.base_ms, |(moment_ms, _)| *moment_ms);
@@ -195,7 +201,8 @@ impl ChainFiles {
         Ok(path)
     }
 
-    /// The newest moment up to `at_ms` whose increments all exist.
+    /// The time of the newest snapshot up to `at_ms` that depends on no missing increment. Never
+    /// earlier than `base_ms`.
     pub fn intact_until(&self, at_ms: u64) -> u64 {
         let mut intact_moments = BTreeSet::from([self.base_ms]);
         for (moment_ms, increment) in self.increments.range(..=at_ms) {

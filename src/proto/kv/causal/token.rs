@@ -1,7 +1,8 @@
-//! Encodes the token in the `Ringfort-Context` header. The token carries a causal context (the set
-//! of writes that a client has seen) from the client's read to its next write. The token is opaque
-//! and authenticated. Without authentication, a client could forge a context that covers future
-//! writes. Those writes would be silently dropped as already replaced.
+//! Encodes the opaque token in the `Ringfort-Context` header. The token carries a causal context
+//! (the set of writes that a client has seen) from the client's read to its next write.
+//!
+//! The token is authenticated. Otherwise a client could forge a context that covers future writes,
+//! and those writes would be silently dropped as already replaced.
 //!
 //! ```text
 //! base64url( [version = 1][postcard context][hmac: 16 bytes over the key and the bytes before] )
@@ -36,7 +37,7 @@ pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> 
     codec::base64url(&bytes)
 }
 
-/// Rejects any token that this cluster did not issue for this key.
+/// Accepts only `EMPTY_CONTEXT_TOKEN` and the tokens that this cluster issued for this key.
 pub fn decode(
     secret: &Redacted<HmacKey>,
     key: &IndexKey,

@@ -1,4 +1,5 @@
-//! The messages with which one node reads an increment from the nodes of a snapshot.
+//! The messages with which one node collects an incremental backup (an *increment*) from the nodes
+//! that took part in a snapshot.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,14 +22,15 @@ pub enum IncrementRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IncrementResponse {
     Page(ChangePage),
-    /// The copies of the first keys of the request, as many as fit into a response.
+    /// The node's copy of each requested key, in request order. The list ends early if the response
+    /// is full.
     Copies(Vec<Option<StoredCopy>>),
 }
 
 /// A part of a node's changed keys, in the order of its storage index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangePage {
-    /// The node's position at the snapshot.
+    /// The point that the node's sequence of changes had reached at the snapshot.
     pub position: Position,
     pub changes: Vec<ListedChange>,
     /// The listing is complete up to and including this key. `None` on the last page.

@@ -20,7 +20,8 @@ pub fn with_decimal_point(text: &str) -> Option<Cow<'_, str>> {
     }
 }
 
-/// Like [`with_decimal_point`], for a text whose comma is known to be the decimal mark.
+/// Rewrites a number whose decimal mark is known to be the comma, so that it has a decimal point
+/// and no thousands separators. Returns `None` if the text is not such a number.
 pub fn from_decimal_comma(text: &str) -> Option<String> {
     normalize(text.trim(), ',', '.')
 }

@@ -1,7 +1,7 @@
 //! Applies one write to a map record, a JSON object whose fields merge. Each field consists of
-//! *items*, which [`super::record`] defines. A *total* is the item that holds the sum of one
-//! actor's adds to a counter. (An actor is one process run of a node.) A *reset* is the item that
-//! records the removal of a total.
+//! *items*, which [`super::record`] defines. Counters use two kinds of item:
+//! - A *total* holds the sum of the adds by one actor, that is, one process run of a node.
+//! - A *reset* records the removal of a total.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::mutant::Mutant;
 /// How long a reset is retained. If a network partition lasts longer, an add on a replica that
 /// missed the removal can restore the removed total.
 pub(super) const RESET_RETENTION_MS: u64 = 30 * 86_400_000;
-/// The maximum number of resets in one record.
+/// If a record has more resets than this, the oldest are dropped. See `drop_old_resets`.
 const RESETS_MAX: usize = 2000;
 /// The maximum combined length of the names of removed fields. Such a name stays in the record as
 /// long as the field has resets.
@@ -27,8 +27,8 @@ const REMOVED_NAMES_BYTES_MAX: usize = super::BYTES_MAX;
 pub(super) struct Write<'w> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    /// The set of writes that the client had seen when it read the record. This write removes only
-    /// the values and elements that those writes created. With `None`, this write replaces
+    /// The set of writes that the client had seen when it read the record. This write removes a
+    /// value or a set element only if the client had seen it. `None` counts as having seen
     /// everything.
     pub(super) read_context: Option<&'w Context>,
     /// The request's id, if its counter adds must be recorded for deduplication: see
@@ -67,10 +67,9 @@ impl Field {
             if let (ItemContent::Total { sum, .. }, Some(total_start)) =
                 (&item.content, item.total_start())
             {
-                // If this write started the total, no other replica has seen the total, so no reset
-                // is needed. Only drop the write's `AddNote` items, which record its adds for
-                // deduplication. A later edit in this patch may start a new total with the same
-                // dot, and the old notes would be mistaken for that total's.
+                // A total that this write started needs no reset, because no other replica has seen
+                // it. Its `AddNote` items must be dropped. Otherwise they would count towards a new
+                // total that a later edit of this patch starts with the same dot.
                 if total_start == write.dot {
                     self.items.retain(|other| {
                         other.dot != write.dot
@@ -105,8 +104,8 @@ impl Field {
     }
 
     /// Removes the items that the client has seen, in this field and its descendants. Totals are
-    /// always removed, because a total sums many adds, and `read_context` cannot tell what the sum
-    /// was when the client read it.
+    /// removed even if they are unseen, because `read_context` does not show which part of a
+    /// total's sum the client had read.
     pub(super) fn clear(&mut self, write: &Write<'_>) {
         self.remove_items(write, |item| {
             item.total_start().is_some() || write.has_seen(item.dot)
@@ -114,9 +113,9 @@ impl Field {
         self.clear_children(write);
     }
 
-    /// Fails with `fault` if the field exists and its shape (counter, set, map or plain value) is
-    /// not `shape`. On success, removes any items of other shapes that concurrent writes have left.
-    /// Those items are hidden now, but could become visible later.
+    /// Fails with `fault` if the field exists with another shape than `shape`. Otherwise removes
+    /// the items of other shapes, which concurrent writes may have left. They are hidden now, but
+    /// could become visible later.
     fn require_shape(
         &mut self,
         shape: Shape,
@@ -202,8 +201,8 @@ impl Field {
 
         self.require_shape(Shape::Map, Fault::ParentNotAMap, write)?;
         let child = self.get_or_create_child(name.clone(), depth)?;
-        // An edit can remove only the last field in the path. Its parent remains, as an empty map
-        // if it has no other child. So only the parent needs the check below.
+        // If the edit removes this field's last child, this field must remain as an empty map. Only
+        // the parent of the path's last field can lose a child.
         let may_disappear = remaining_path.is_empty() && child.exists();
         child.edit_at_path(remaining_path, depth + 1, change, write)?;
         let has_disappeared = may_disappear && !child.exists();
@@ -338,9 +337,10 @@ impl Field {
     }
 
     /// Drops the oldest resets, to enforce `RESET_RETENTION_MS`, `RESETS_MAX` and
-    /// `REMOVED_NAMES_BYTES_MAX`. A reset is never dropped while its total still exists. That
-    /// happens if an add was concurrent with the removal. The reset is then needed to subtract the
-    /// removed part of the sum.
+    /// `REMOVED_NAMES_BYTES_MAX`.
+    ///
+    /// A reset is always kept if a concurrent add has kept its total alive. The reset is then
+    /// needed to subtract the removed part of the sum.
     pub(super) fn drop_old_resets(&mut self, now: Stamp) {
         let mut reset_stamps = Vec::new();
         self.visit_items(&mut |item| {

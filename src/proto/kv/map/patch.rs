@@ -16,8 +16,9 @@ pub const DEPTH_MAX: usize = 8;
 pub const NAME_BYTES_MAX: usize = 255;
 const OPERATORS: [&str; 6] = ["add", "least", "most", "put", "remove", "set"];
 
-/// A change to one field. Variants are encoded by position between nodes, so only append new ones.
-/// Each `String` holds JSON without whitespace between tokens.
+/// A change to one field. Each `String` holds JSON without whitespace between tokens.
+///
+/// This enum is sent between nodes by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FieldChange {
     /// Adds to a counter. Fails if the result would be below `least` or above `most`.
@@ -44,8 +45,8 @@ pub struct Patch {
     pub ttl_ms: Option<u64>,
 }
 
-/// Why a write cannot be applied to a record. Variants are encoded by position between nodes, so
-/// only append new ones.
+/// Why a write cannot be applied to a record. This enum is sent between nodes by variant index, so
+/// add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Fault {
     /// The value is not a JSON object.
@@ -253,8 +254,9 @@ fn parse_changes(
 }
 
 impl Patch {
-    /// Parses `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A top-level member name
-    /// that begins with `/` is read as a JSON pointer. An error identifies the invalid field.
+    /// Parses a patch in the operator syntax, such as
+    /// `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A top-level member name that
+    /// begins with `/` is a JSON pointer.
     pub fn parse_operations(body: &[u8]) -> Result<Self, PatchError> {
         let json = parse_object(body)?;
         let mut patch = Self::default();

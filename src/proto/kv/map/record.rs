@@ -1,16 +1,19 @@
 //! Defines the fields of a map record (a JSON object in which concurrent writes merge), merges
 //! them, and renders them as JSON.
 //!
-//! A field is a list of *items*. Each item carries the *dot* (unique id) of the write that created
-//! it. Items are immutable: a write removes some items and adds others. If a replica has seen an
-//! item's dot but no longer holds the item, a merge treats the item as removed. So a removal needs
-//! no tombstone, and cannot affect a concurrent write, whose dot it has not seen. (This is the dot
-//! store of Almeida, Shoker and Baquero 2018.)
+//! A field is a list of immutable *items*. A write removes some items and adds others. Each item
+//! carries the *dot* (unique id) of the write that created it. If a replica has seen an item's dot
+//! but no longer holds the item, a merge treats the item as removed. So a removal needs no
+//! tombstone, and does not affect the items of concurrent writes. Source: the dot store of Almeida,
+//! Shoker and Baquero 2018.
 //!
-//! A field's *base* is the last value that was assigned to it. A counter is a base integer plus one
-//! *total* for each actor (one process run of a node). A total is the sum of that actor's adds. A
-//! set is a base list plus added elements. Any plain integer or list can serve as a base, so a
-//! record that was exported as plain JSON still accepts the same writes.
+//! A field's *base* is the last value that was assigned to it.
+//! - A counter is a base integer plus one *total* for each actor (one process run of a node). A
+//!   total is the sum of that actor's adds.
+//! - A set is a base list plus added elements.
+//!
+//! Any integer or list can serve as a base, so a record that is exported and imported as plain JSON
+//! still accepts the same writes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,8 +28,9 @@ use crate::kv::causal::{Context, Dot};
 use crate::kv::object::Stamp;
 use crate::mutant::Mutant;
 
-/// The content of an item. Variants are stored by position, so only append new ones. Each `String`
-/// holds JSON.
+/// The content of an item. Each `String` holds JSON.
+///
+/// This enum is persisted by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum ItemContent {
     /// An assigned value. The latest one is the field's base. A JSON object is stored as `{}`, and
@@ -40,10 +44,11 @@ pub(super) enum ItemContent {
     /// The sum of one actor's adds to a counter. `first_write_number` is the dot counter of the
     /// first of these adds. Only that actor updates the total.
     Total { first_write_number: u64, sum: i128 },
-    /// Marks a total as removed. `total_start` identifies the total by its first write. `sum` and
-    /// `last_write_number` are the total's value and latest write at the time of the removal. If an
-    /// add was concurrent with the removal, the total survives the merge. `sum` is then subtracted,
-    /// so that only the concurrent adds count.
+    /// Marks the total whose first write is `total_start` as removed. `sum` and `last_write_number`
+    /// are the total's value and latest write at the time of the removal.
+    ///
+    /// A concurrent add makes the total survive a merge. `sum` is then subtracted from it, so that
+    /// only the concurrent adds count.
     Reset {
         total_start: Dot,
         last_write_number: u64,
@@ -152,8 +157,8 @@ impl Field {
         self.latest_item().is_some() || self.children.values().rev().any(Self::exists)
     }
 
-    /// Whether the field has this shape or does not exist. `Shape::Map` has a fast path that skips
-    /// the descendants, because each edit makes this check on every ancestor of the edited field.
+    /// Whether the field has this shape or does not exist. Each edit checks that all ancestors of
+    /// the edited field are maps, so `Shape::Map` has a fast path that skips the descendants.
     pub(super) fn allows_shape(&self, shape: Shape) -> bool {
         let is_map_or_unset = self
             .latest_item()
@@ -317,11 +322,12 @@ impl Field {
             .for_each(|child| child.visit_items(visit));
     }
 
-    /// Builds the causal context (the set of seen writes) to return to a client. Takes from
-    /// `full_context` only the actors that wrote a value or a set element in this field or its
-    /// descendants. Actors that wrote only totals are omitted: a counter collects one total for
-    /// each process run, so they would make the context too long. Returns an empty context if more
-    /// than `CONTEXT_ACTORS_MAX` actors remain.
+    /// Builds the causal context (the set of seen writes) to return to a client. It is
+    /// `full_context`, limited to the actors that wrote a value or a set element in this subtree.
+    /// If there are more than `CONTEXT_ACTORS_MAX` such actors, the context is empty.
+    ///
+    /// The writers of totals are omitted to keep the context short, because a counter gains a total
+    /// with each process run.
     pub(super) fn client_context(&self, full_context: &Context) -> Context {
         let mut context = Context::new();
         self.visit_items(&mut |item| {

@@ -3,14 +3,13 @@
 //! consists of.
 //!
 //! A retry is normally detected by the deduplication record of the first attempt. But if the first
-//! attempt reached no quorum, the retry's replica may lack that deduplication record. Both attempts
-//! then exist as *copies* with different dots (write ids). A merge must reconcile the copies:
-//! - A counter stores only one *total* for each writer, not the individual adds. So each add with
-//!   an idempotency key also stores a *note*, [`ItemContent::AddNote`]. Several notes with the same
-//!   request id reveal copies of an add, and only one copy counts. The notes of a duplicated add
-//!   are retained as long as a total includes any of its copies.
-//! - A value or a set element is the same in both copies. If either replica has removed one copy,
-//!   the other copy counts as removed too.
+//! attempt reached no quorum, the retry may go to a replica that lacks this record. The write then
+//! exists as two *copies* with different dots (write ids), which a merge must reconcile:
+//! - A counter stores only the *total* of each writer's adds. So an add with an idempotency key
+//!   also stores a *note*, [`ItemContent::AddNote`]. Notes with the same request id are copies of
+//!   one add, which counts only once. They are kept as long as a total includes any of the copies.
+//! - If either replica has removed one copy of a value or a set element, the other copy counts as
+//!   removed too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,12 +34,12 @@ pub(super) fn request_id(op_id: OpId, request_digest: u64) -> u64 {
     checksum::sha256_u64(&[&op_id.0.to_le_bytes(), &request_digest.to_le_bytes()])
 }
 
-/// Builds a flag that tells a merge whether to reconcile the copies of a request. The flag is
-/// stored in [`DedupRecord::client_context`], which maps have no other use for. So it is encoded as
-/// a `Context`, and a non-empty context means "reconcile".
+/// Encodes `should_reconcile`, which tells a merge whether to reconcile the copies of a request. A
+/// non-empty `Context` means true. The flag has this form because it is stored in
+/// [`DedupRecord::client_context`], which maps do not otherwise use.
 ///
-/// The flag is set only if the cluster's data format level is at least 4. Below that level, a peer
-/// may run release 0.5.0, which does not reconcile copies. All replicas must merge in the same way.
+/// All replicas must merge alike, and release 0.5.0 does not reconcile copies. So the flag is true
+/// only from data format level 4, which excludes that release.
 pub(super) fn reconcile_marker(should_reconcile: bool) -> Context {
     let mut marker = Context::new();
     if should_reconcile {
@@ -92,9 +91,10 @@ pub(super) struct MergeSide<'s> {
 
 impl MergeSide<'_> {
     /// Whether this side has removed `item`, which the other side holds. `held_items` are this
-    /// side's items of the same field. An item is removed if this side has seen its dot but no
-    /// longer holds it. A value or a set element also counts as removed if this side has removed
-    /// its copy from another attempt of the same request.
+    /// side's items of the same field.
+    ///
+    /// This side has removed an item if it has seen the item's dot but no longer holds the item.
+    /// For a value or a set element, removing one copy counts as removing all copies.
     pub(super) fn has_removed(self, item: &Item, held_items: &[Item]) -> bool {
         if Mutant::MergeRevivesAnItem.is_on() || held_items.binary_search(item).is_ok() {
             return false;
@@ -188,9 +188,9 @@ impl Field {
         excess
     }
 
-    /// Returns the first id from `request_id` upwards that no note uses. A new request gets an old
-    /// request's id if it has the same body and reuses the expired idempotency key. If the old
-    /// request's notes still exist, the new request would wrongly count as a copy.
+    /// Returns the first id from `request_id` upwards that no note uses. A request that reuses an
+    /// expired idempotency key with the same body gets the old request's id. Without a new id, it
+    /// would be mistaken for a copy of the old request.
     pub(super) fn unused_request_id(&self, mut request_id: u64) -> u64 {
         while self
             .items

@@ -634,9 +634,9 @@ proptest! {
             let Step::Write(_, Action::Patch(patch)) = step else { continue };
             let expected = patch_plain_json(live_body(&a.object, a.now_ms), &patch).map(|json| json.unwrap_or("{}".to_owned()));
             let actual = a.apply(&unkeyed_update(Action::Patch(patch))).map(|()| a.json_text().to_owned());
-            // The order of set elements can differ, so sort the bytes of each JSON text before
-            // comparing. A record lists the elements of an assigned list before those that were
-            // added later. Plain JSON has lost that distinction.
+            // Sort the bytes of each JSON text, because the order of set elements can differ. A
+            // record puts the elements of an assigned list before the added ones, while plain JSON
+            // cannot tell them apart.
             let sorted_bytes = |json: String| { let mut bytes = json.into_bytes(); bytes.sort_unstable(); bytes };
             prop_assert_eq!(actual.clone().map(sorted_bytes), expected.clone().map(sorted_bytes), "{:?} {:?}", actual, expected);
         }

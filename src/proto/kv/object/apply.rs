@@ -1,7 +1,8 @@
-//! Applies a client's write to a stored object, as a pure function. This checks conditions,
-//! deduplicates retries, and decides which concurrent values (siblings) the write replaces. A *dot*
-//! identifies one write, and a *context* is the set of dots that a client or an object has seen.
-//! `lww` means last write wins.
+//! Applies a client's write to a stored object, as a pure function. It checks conditions,
+//! deduplicates retries, and decides which concurrent values (siblings) the write replaces.
+//!
+//! A *dot* identifies one write. A *context* is the set of dots that a client or an object has
+//! seen. An `lww` bucket is a last-write-wins bucket.
 
 use std::collections::BTreeSet;
 
@@ -21,8 +22,8 @@ use crate::kv::object::{
 use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, RANDOM_OP_IDS_MAX};
 use ringfort_base::{checksum, time};
 
-/// The maximum number of concurrent values of one key. A write that would exceed it fails with HTTP
-/// 409. The client must then merge the values.
+/// A write fails with HTTP 409 if it would leave a key with more concurrent values than this. The
+/// client must then merge the values.
 pub const SIBLINGS_MAX: usize = 64;
 
 /// The deduplication record of an `Idempotency-Key` is retained for at least this long. A write
@@ -38,7 +39,7 @@ pub enum ApplyOutcome {
         context: Context,
         stamp: Stamp,
     },
-    /// The operation was already applied. The client gets the same response as the first time.
+    /// The operation was already applied. `stamp` is its original timestamp.
     Duplicate {
         context: Context,
         stamp: Stamp,
@@ -174,9 +175,9 @@ fn choose_stamp(old: &Object, update: &Update, new_version: NewVersion) -> Stamp
 /// Reissues ("remints") the `lww` write `update` as a new version with a new dot. The new timestamp
 /// exceeds both `stamp_to_beat` and the timestamp of the stored version.
 ///
-/// `old` may hold another write that has replaced the first version of `update`. The reissued
-/// version then overwrites that other write. This is correct because `update` has not been
-/// acknowledged yet: the two writes are concurrent, so either may win.
+/// If another write has meanwhile replaced `update`, the new version overwrites that write. This is
+/// correct because `update` has not been acknowledged yet, so the two writes are concurrent and
+/// either may win.
 pub fn remint(
     old: &Object,
     update: &Update,
@@ -292,8 +293,8 @@ fn would_evict_recent_key(old: &Object, dedup_clock: DedupClock) -> bool {
             >= KEYED_OPS_MAX
 }
 
-/// The old siblings that survive the write, because the writer has not read them. This includes
-/// unread tombstones and expired values. Siblings survive only in a bucket of kind `siblings`.
+/// The old siblings that the writer has not read, including tombstones and expired values. Returns
+/// none unless `kind` is `Siblings`.
 ///
 /// A value has two dots if two replicas applied its write. It counts as read if `read_context`
 /// covers either dot.
@@ -342,10 +343,9 @@ pub fn new_sibling(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibl
     }
 }
 
-/// The context to return to the writer, for use in its next write. If the writer has seen every
-/// sibling, this is `full_context`. Otherwise the context must not cover the unseen siblings, or
-/// the next write would replace them. It then consists of the version vector of `read_context`, the
-/// dots of the seen siblings, and the new `dot`.
+/// The context to return to the writer, for use in its next write. It is `full_context` if the
+/// writer has seen every sibling. Otherwise it is built from `read_context` and the seen siblings,
+/// including the new one, so that the next write does not replace an unseen sibling.
 fn context_for_client(
     siblings: &[Sibling],
     full_context: &Context,

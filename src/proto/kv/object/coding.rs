@@ -1,7 +1,9 @@
 //! Stores a value's content type and its *coding* (the `Content-Encoding`, such as `gzip`) in one
 //! string. The separator is a line feed, which cannot occur in a content type. Without a coding,
-//! the string is just the content type. A node of an older release without codings treats the whole
-//! string as the content type, so it stores and replicates the coding unchanged.
+//! the string is just the content type.
+//!
+//! An older release that does not support codings treats the whole string as the content type, and
+//! so preserves the coding.
 
 /// The maximum length of a coding. It leaves room for several names, as in `deflate, gzip`.
 const CONTENT_ENCODING_BYTES_MAX: usize = 64;

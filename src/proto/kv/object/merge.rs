@@ -17,8 +17,8 @@ use crate::mutant::Mutant;
 use ringfort_base::id::OpId;
 use ringfort_base::limits::RANDOM_OP_IDS_MAX;
 
-/// The maximum number of idempotency keys that one object stores. It is enough for 30 s of retries
-/// by a client that writes the key twice a second.
+/// The maximum number of idempotency keys that an object holds after a write with such a key. A
+/// client that writes twice a second can still retry each write for 30 s.
 pub(super) const KEYED_OPS_MAX: usize = 64;
 /// The maximum number of idempotency keys after a merge. It exceeds [`KEYED_OPS_MAX`], because each
 /// side may have accepted writes that the other side had not seen.
@@ -86,11 +86,11 @@ fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
     let is_dropped = |dot: &&Dot| side.context.covers(**dot) && !side.has_sibling(**dot);
     let holds_a_copy = dots.iter().any(|dot| side.has_sibling(*dot));
     let has_dedup_record = |dot: &Dot| side.dedup_records.iter().any(|record| record.dot == *dot);
-    // `side` may hold one copy but have dropped another, for one of two reasons:
-    // - An earlier merge dropped the copy as a duplicate. `side` then has a deduplication record
-    //   for the dropped copy, and the value is not replaced.
-    // - A client read the dropped copy on a different replica and overwrote it. `side` then has a
-    //   record for another copy but not for the dropped one. All copies count as replaced.
+    // If `side` holds one copy but has dropped another, its deduplication records show why:
+    // - If it has a record for the dropped copy, an earlier merge dropped that copy as a duplicate.
+    //   The value is not replaced.
+    // - If it has a record only for another copy, a client overwrote the dropped copy on a
+    //   different replica. All copies count as replaced.
     let is_replaced_elsewhere =
         |dot: &&Dot| is_dropped(dot) && !has_dedup_record(dot) && dots.iter().any(has_dedup_record);
     if holds_a_copy {

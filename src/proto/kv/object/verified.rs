@@ -67,9 +67,9 @@ pub fn decode_object(encoded: &Bytes) -> Result<Object, DecodeError> {
     })
 }
 
-/// Decodes an object, but leaves its values empty. Also returns the total size of the omitted
-/// values in bytes. The size excludes siblings that hold internal data, such as a map's merge
-/// metadata. Those siblings are marked by an expiry time of 0.
+/// Decodes an object, but leaves its values empty. Also returns the total size of those values in
+/// bytes. The size excludes siblings with an expiry time of 0, which hold internal data such as a
+/// map's merge metadata.
 pub fn decode_without_values(encoded: &[u8]) -> Result<(Object, u64), DecodeError> {
     let ObjectRef {
         context,

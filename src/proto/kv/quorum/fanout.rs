@@ -1,7 +1,7 @@
-//! Decides how many owners (replicas) a read contacts initially. A read that contacts all owners
-//! repairs the outdated ones, and shows which owners respond fastest. To save work, a busy node
-//! contacts all owners only for a sample of its reads. Its other reads contact the R fastest
-//! owners, where R is the read quorum.
+//! Decides how many of a key's owners (the nodes that store it) a read contacts initially. A read
+//! that contacts all owners repairs the outdated ones, and shows which owners respond fastest. To
+//! save work, a busy node does this only for a sample of its reads. Its other reads contact only R
+//! owners, where R is the size of the read quorum.
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEERS_MAX;

@@ -1,26 +1,20 @@
-//! The state machine of a quorum read. R and W are the read and write quorums.
+//! The state machine of a quorum read. An *owner* is a node that stores the key. R and W are the
+//! sizes of the read and write quorums.
 //!
-//! 1. The read requests the key's stored object from one owner (replica), and a *digest* from the
-//!    other owners. A digest is the causal context of an owner's copy: the set of writes that the
-//!    copy has seen.
-//! 2. If the digests differ, the read fetches the differing objects and merges them.
-//! 3. The read answers the client once R owners have responded and the value is *settled*, which
-//!    means that no later read can miss it. An unsettled value is first written back to the owners
-//!    that lack it. If the write-back times out, the read fails.
+//! 1. The read requests the key's object from one owner, and a *digest* from the others. A digest
+//!    is the causal context of an owner's copy: the set of writes that the copy has seen. With
+//!    [`Fanout::Quorum`], only R owners are contacted, unless they disagree, refuse or are slow.
+//! 2. If a digest shows further writes, the read fetches that owner's object and merges it.
+//! 3. The read answers once R owners have responded and the value is *settled*. It settles a value
+//!    by writing it back to the owners that lack it, and fails if that times out.
+//! 4. After the answer, the read stays open for a while to update outdated owners (read repair).
 //!
-//! A value is settled when W owners hold it, just like an acknowledged write. Every later read
-//! reaches at least one holder, so a value that was read once cannot vanish.
+//! A value is settled when min(R, W) owners hold it. With W holders, it is as safe as an
+//! acknowledged write. If R is less than W, reads are cheaper, but an unacknowledged value may
+//! vanish after it was read.
 //!
-//! While the key moves to new owners, the old and the new owners each have a quorum rule. W owners
-//! of each group must hold the value. So a new owner that copies the partition from the old owners
-//! finds the value too. A new owner counts towards R only after it has finished that copy.
-//!
-//! If R is less than W, a value counts as settled with only R holders. That keeps reads cheap, but
-//! an unacknowledged value may then vanish after it was read.
-//!
-//! After the answer, the read stays open for a while and updates outdated owners (read repair).
-//! With [`Fanout::Quorum`], the read contacts only R owners, unless they disagree or respond too
-//! slowly.
+//! While the key moves to new owners, the value must be settled among both the old and the new
+//! owners. A new owner counts towards R only after it has finished copying the partition.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,9 +31,8 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// How long the read waits for the object before it also requests the object from another owner (a
-/// hedged request). The delay is a few times the latency of a healthy owner, so hedged requests are
-/// rare.
+/// How long the read waits for the object before it sends a hedged request to another owner. This
+/// is a few times the latency of a healthy owner, so hedged requests are rare.
 pub const HEDGE_DELAY_MS: u64 = 30;
 /// How long a read stays open after its answer, to repair owners that respond late.
 const REPAIR_WAIT_MS: u64 = 500;

@@ -1,23 +1,21 @@
-//! The state machine of a quorum write. It sends a new version to all owners (replicas) at once. It
-//! answers the client when enough owners of every quorum rule hold the version durably. (While a
-//! key moves to new owners, the old and the new owners each have a rule.) For each owner that
-//! misses the write, it stores a *hint*: a reminder to repair that owner later.
+//! The state machine of a quorum write. The coordinator (this node) sends a new version to all
+//! *owners*, the nodes that store the key. It answers the client when a quorum holds the version
+//! durably. While a key moves to new owners, the write needs a quorum of both the old and the new
+//! owners. For each owner that misses the write, the coordinator stores a *hint*: a reminder to
+//! repair that owner later.
 //!
-//! In a last-write-wins (`lww`) bucket, each owner reports which version won its merge. The new
-//! write may lose to an earlier, acknowledged write whose timestamp came from a clock that was
-//! ahead. The client must not get `ok` for a write that has lost in this way. So the coordinator
-//! (this node) waits for a quorum of reports, and then *remints* the write: it creates a new
-//! version with a timestamp above all reported ones.
+//! In a last-write-wins (`lww`) bucket, the write could lose to an earlier, acknowledged write
+//! whose timestamp came from a fast clock. To prevent that, each owner reports which version won
+//! its merge. If the write has lost, the coordinator waits for a quorum of reports and then
+//! *remints* the write: it creates a new version with a timestamp above all reported ones. A write
+//! whose timestamp comes from a [`PreWriteRead`] is never reminted.
 //!
-//! One remint is enough, however many clients write the key. Every earlier acknowledged write is on
-//! at least one owner of that quorum, so the reminted version beats it. Any version that beats the
-//! reminted version must therefore be a concurrent write, which is allowed to win. A write that
-//! several owners may apply is never reminted: see [`PreWriteRead`].
+//! One remint is enough. Every earlier acknowledged write is on at least one owner of that quorum,
+//! so the reminted version beats it. Only a concurrent write can still win, which is allowed.
 //!
-//! The write is appended to the local journal first, but is sent to the other owners before the
-//! journal is synced. From then on any owner may have the write, so the answer is either `ok` or
-//! `unknown`. The third outcome, `failed`, guarantees that no owner has the write. Only the caller
-//! can report `failed`, before it creates this state machine.
+//! The write is sent to the other owners before the local journal is synced. From then on any owner
+//! may have it, so the answer is `ok` or `unknown`. Only the caller can report `failed`, before it
+//! creates this state machine.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,27 +32,23 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// How long to wait for an owner once the client has been answered. After this time, a hint is
-/// stored for the owner, and the write is not resent. The time is longer than a slow disk sync.
+/// If the client has been answered, an owner that has not responded this long after the write was
+/// sent gets a hint. This is longer than a slow disk sync.
 const HINT_AFTER_MS: u64 = 1_000;
-/// How long to wait for an owner while the client is still waiting. If an owner's cluster
-/// configuration is older than the coordinator's, the owner delays the write until the Raft leader
-/// sends the newer configuration. A leader may have to be elected first, so this time must be
-/// longer than an election.
+/// How long to wait for an owner while the client is still waiting. This must be longer than a Raft
+/// election, because an owner with an outdated cluster configuration delays the write until a
+/// leader sends it the current one.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
-/// A quorum read that runs before an `lww` write if several owners may apply that write. This is
-/// the case for a forwarded write, and for a write with an idempotency key.
+/// A quorum read that precedes an `lww` write if several owners may apply that write. That is
+/// possible for a forwarded write, and for a write with an idempotency key.
 ///
-/// Each owner that applies such a write creates its own *copy*. One copy may be acknowledged while
-/// another copy is delayed. The delayed copy must not replace writes that follow the
-/// acknowledgement.
-///
-/// So an owner creates a copy only if this read found no other copy. The read would have found any
-/// copy that was acknowledged before `started_at_ms`. Hence the writes that follow the
-/// acknowledgement all come after that time. To lose to them, the new copy takes `started_at_ms` as
-/// its timestamp, raised just enough to beat the version that the read found. The copy is never
-/// reminted.
+/// Each such owner creates its own *copy* of the write. If one copy is acknowledged, a delayed copy
+/// must not overwrite the writes that follow the acknowledgement. Two rules ensure this:
+/// - An owner creates a copy only if this read found none. So no copy was acknowledged before
+///   `started_at_ms`.
+/// - The copy's timestamp is `started_at_ms`, raised just enough to beat the version that the read
+///   found. So the copy loses to later writes. It is never reminted.
 #[derive(Debug, Clone, Copy)]
 pub struct PreWriteRead {
     /// When the read began, by the wall clock that the cluster's nodes share.
@@ -63,8 +57,8 @@ pub struct PreWriteRead {
 
 impl PreWriteRead {
     /// Returns the write's timestamp: the read's start time, raised above the timestamp of
-    /// `stored_object` if necessary. Returns `None` unless the bucket is `lww`. Also returns `None`
-    /// with weak quorums, under which a read can miss an acknowledged write.
+    /// `stored_object` if necessary. Returns `None` if the bucket is not `lww`, or if its quorums
+    /// are weak, which means that a read can miss an acknowledged write.
     pub fn write_stamp(
         self,
         kind: Kind,
@@ -367,8 +361,8 @@ impl Write {
         self.send(now_ms);
     }
 
-    /// Restarts under the rules of a newer epoch, and discards the other owners' acknowledgements.
-    /// The epoch may have changed because one of those owners lost its disk, and so lost the write.
+    /// Restarts under the rules of a newer epoch. Discards the other owners' acknowledgements,
+    /// because the epoch may have changed when one of them lost its disk.
     ///
     /// `object` must be the current local object. An object from an earlier epoch could bring back
     /// deleted values whose tombstones have since been purged (`proto::cluster::purge`).

@@ -1,6 +1,6 @@
-//! Tests that merging the rows (keys with their objects) of several owners (replicas) loses no
-//! acknowledged write and restores no deleted key. Also tests which owners are chosen for each
-//! partition.
+//! Tests that merging the listings of several replicas loses no acknowledged write and restores no
+//! deleted key. Also tests which replicas are queried for each partition. A *row* is a key with its
+//! stored object, and an *owner* is a node that holds a replica.
 
 use std::collections::BTreeMap;
 

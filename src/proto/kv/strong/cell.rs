@@ -1,15 +1,18 @@
-//! A *cell* is the Paxos acceptor state that an owner (replica) holds for one strongly consistent
-//! key. This module also implements the acceptor's prepare and accept steps. A cell is stored as an
-//! ordinary object, whose siblings (value slots) are used as follows:
+//! A *cell* is the Paxos acceptor state that a replica holds for one strongly consistent key. This
+//! module also implements the acceptor's prepare and accept steps.
+//!
+//! A cell is stored as an ordinary object. It reuses the object's list of siblings, which normally
+//! holds concurrent values, as follows:
 //!
 //! ```text
 //! siblings = [promised ballot] [accepted ballot] [the value, if any] [the outbox]…
 //! ```
-//! Each ballot is stored as a tombstone. The accepted ballot's tombstone reuses its `expires_ms`
-//! field to store [`CellState::dedup_dropped_through`]. This layout has three effects:
+//! Each ballot is stored as a tombstone. This layout has three effects:
 //! - The object's fingerprint, by which replicas compare their copies, covers both ballots.
 //! - The object's highest timestamp is at least the timestamp of the promised ballot.
 //! - The object's ETag depends only on the value.
+//!
+//! The `expires_ms` field of the accepted ballot stores [`CellState::dedup_dropped_through`].
 //!
 //! The [`outbox`] holds written versions that may not be in the change log yet. A cell with no
 //! value and an empty outbox can be purged (removed from disk).
@@ -58,7 +61,7 @@ impl Ballot {
     }
 }
 
-/// The part of a cell that the owners agree on through Paxos.
+/// The part of a cell that the replicas agree on through Paxos.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CellState {
     /// The key's value. It keeps the dot and timestamp of its write, even when it is accepted again
@@ -89,8 +92,8 @@ pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
     )
 }
 
-/// Whether an object is a cell. A cell has siblings although its causal context (set of seen
-/// writes) is empty. In any other object, the context covers the siblings.
+/// Whether an object is a cell. Only a cell is stored with siblings but with an empty causal
+/// context.
 pub fn is_cell(object: &Object) -> bool {
     let is_ballot = |sibling: &Sibling| sibling.content == Content::Tombstone;
     object.context == Context::new()
@@ -175,13 +178,11 @@ pub fn value_to_object(value: Sibling) -> Object {
 /// client's subscription) compares these contexts to detect changes. `None` if the key was never
 /// written.
 ///
-/// For a value, the context is the same as from [`value_to_object`]. So a new promise or a failed
-/// conditional write is not reported as a change. For a deletion, the context holds the deletion's
-/// dot, which distinguishes it from earlier deletions.
+/// The context holds only the dot of the current value or of the latest deletion. So a new promise
+/// or a failed conditional write does not change it.
 pub fn watch_context(object: &Object) -> Option<Context> {
-    // If the cell has no value, its last deduplication record is that of the deletion. That record
-    // stays last when the outbox is trimmed later, because a trim adds no record. So a watch does
-    // not report the deletion twice.
+    // If the cell has no value, its last deduplication record is that of the deletion. Trimming the
+    // outbox adds no record, so a watch does not report the deletion twice.
     value(object)
         .map(|value| value.dot)
         .or(object.dedup_records.last().map(|record| record.dot))
@@ -194,10 +195,9 @@ fn single_dot_context(dot: Dot) -> Context {
     context
 }
 
-/// Merges two owners' cells. Takes the higher promised ballot, and the state with the higher
-/// accepted ballot. The two may come from different cells. This is safe, because the state keeps
-/// the ballot under which it was proposed, and Paxos allows any later proposer to adopt such a
-/// state.
+/// Merges the cells of two replicas. Takes the higher promised ballot, and the state with the
+/// higher accepted ballot, even if they come from different cells. This is safe because the state
+/// keeps the ballot under which it was proposed.
 pub fn merge(a: &Object, b: &Object) -> Object {
     let (promised_a, accepted_a) = ballots(Some(a));
     let (promised_b, accepted_b) = ballots(Some(b));
@@ -220,8 +220,8 @@ pub fn merge(a: &Object, b: &Object) -> Object {
 /// must exceed.
 ///
 /// `highest_purged_stamp` is the highest timestamp of any cell that was purged from the partition.
-/// `ballot` must exceed it, as if it were a promised ballot. The reason is that another owner may
-/// still hold a copy of a purged cell, which would win a merge against a lower ballot.
+/// It acts as a promise, so `ballot` must be higher. Otherwise another replica's copy of a purged
+/// cell could win a merge against the new ballot.
 pub fn promise(
     stored_cell: Option<&Object>,
     ballot: Ballot,

@@ -3,9 +3,9 @@
 //! (`docs/internals/adr/0040-queues-and-outboxes.md`).
 //!
 //! The outbox is part of the key's *cell*, the state that the replicas agree on through Paxos.
-//! Without the outbox, there would be no safe moment to log a version. Logging it in the accept
-//! phase could deliver a write that Paxos never chooses. Logging it only after Paxos has chosen it
-//! would lose the log entry if the node crashed in between.
+//! Without it, there would be no safe moment to log a version. A version logged in the accept phase
+//! might never be chosen. A version logged after it is chosen would be missed if the node crashed
+//! in between.
 //!
 //! 1. A write appends its version to the outbox, if the proposer knows of a sink on the bucket.
 //! 2. When Paxos has chosen the write, the writing node answers the client, logs the version, and
@@ -51,8 +51,8 @@ pub fn has_entries(object: &Object) -> bool {
 }
 
 impl Outbox {
-    /// Decodes the outbox. `siblings` are the stored object's value slots after the two Paxos
-    /// ballots, and `value` is the cell's current value.
+    /// Decodes the outbox. `siblings` are the stored cell's siblings after the two that hold its
+    /// ballots. `value` is the cell's current value.
     pub(super) fn from_siblings(siblings: &[Sibling], value: Option<&Sibling>) -> Self {
         let restore_version = |stored_version: &Sibling| Sibling {
             expires_ms: None,
@@ -99,9 +99,9 @@ impl Outbox {
         self.0.len() >= VERSIONS_MAX || total_bytes > VALUE_BYTES_MAX
     }
 
-    /// Removes the versions that `trim` lists as logged. Keeps them if the bucket has gained a sink
-    /// since they were logged, because that sink may not receive older log entries. `newest_sink`
-    /// is the newest sink that the proposer knows now.
+    /// Removes the versions that `trim` lists as logged. Does nothing if `newest_sink`, the
+    /// bucket's newest sink now, was created after they were logged. That sink may not receive
+    /// older log entries.
     pub(crate) fn trim(&mut self, trim: &Trim, newest_sink: Option<SinkId>) {
         if trim.newest_sink >= newest_sink {
             self.0.retain(|version| {

@@ -1,10 +1,12 @@
-//! Garbage collection of chunk files. These append-only files hold large objects, and the LSM tree
-//! holds only pointers to those objects. A collection works on one bucket, and scans its keys
-//! twice. The first scan measures the live bytes of each file, and moves any large objects out of
-//! the tree. The second scan copies the live objects out of the files with much garbage, so that
-//! those files can be deleted. A collection stores no state on disk, and bypasses the journal (the
-//! write-ahead log). That is safe because an object's old copy stays valid until its new pointer is
-//! flushed to a table.
+//! Garbage collection of chunk files: append-only files of large objects, to which the LSM tree
+//! holds pointers. A collection works on one bucket, and scans its keys twice:
+//!
+//! 1. Measure the live bytes of each file. Also move any large objects that are still in the tree
+//!    to a chunk file.
+//! 2. Copy the live objects out of the files with much garbage, so that those files can be deleted.
+//!
+//! A collection needs no persistent state and no write-ahead log, because an object's old copy
+//! stays valid until its new pointer is flushed to a table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -31,8 +33,8 @@ const RESCAN_GARBAGE_DIVISOR: u64 = 20;
 /// A file is emptied once its garbage reaches `file size / EMPTYING_GARBAGE_DIVISOR`. While disk
 /// space is low, [`GARBAGE_BYTES_MIN`] is enough.
 const EMPTYING_GARBAGE_DIVISOR: u64 = 4;
-/// Moving an object out of the tree leaves garbage in the tree. So these moves pause while the
-/// tree's garbage exceeds both this limit and a tenth of the tree's size.
+/// No objects are moved out of the tree while its garbage exceeds both this limit and a tenth of
+/// its size, because each move adds to that garbage.
 const TREE_GARBAGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// The free disk space, and how much of it should stay free (the reserve). These two amounts limit
@@ -52,7 +54,8 @@ pub struct GarbageCollection {
     /// The key at which the scan resumes, or `None` when the scan is complete.
     cursor: Option<Vec<u8>>,
     phase: Phase,
-    /// Whether some work was skipped for lack of disk space.
+    /// Whether some work was skipped, because disk space was short or the tree had too much
+    /// garbage.
     is_incomplete: bool,
     /// The error from the last corrupt object that could not be moved.
     damage_error: Option<IndexError>,

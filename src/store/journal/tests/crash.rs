@@ -1,7 +1,8 @@
-//! Runs a long random script of journal operations, and simulates a power cut and a process kill at
-//! every point. It also simulates a second power cut during recovery. A disk image is one of the
-//! states in which a crash may leave the disk. A group is a batch of records that is synced
-//! together.
+//! Runs a long random script of journal operations, and simulates crashes at every point: process
+//! kills, power cuts, and second power cuts during recovery.
+//!
+//! A *disk image* is one of the states in which a crash may leave the disk. A *group* is a batch of
+//! records that is synced together.
 
 use crate::journal::log::Log;
 use crate::journal::tests::memory_disk::{DiskState, Faults, MemoryDisk};
@@ -105,8 +106,8 @@ struct Simulation {
     /// command `tests/run --long unit` checks them all.
     generated_image_count: usize,
     checked_image_count: usize,
-    /// The ordinal number of each sync that made a group durable, as counted by
-    /// [`MemoryDisk::sync_count`].
+    /// The ordinal number of each sync that made a group of records durable, as counted by
+    /// [`MemoryDisk::sync_count`]. The syncs of idle marks are not listed.
     group_sync_numbers: Vec<u64>,
 }
 

@@ -160,9 +160,8 @@ impl TestJournal {
         let last_group_offset = self.used_bytes(&last_segment)
             - format::group_bytes(body_bytes(self.groups.last().unwrap()));
         for (name, len) in self.files() {
-            // A short test run checks only every 23rd byte. Headers are 8-byte aligned and 23 is
-            // odd, so the checked bytes fall on different fields in different headers, and cover
-            // every field.
+            // A short test run checks only every 23rd byte. Because 23 is odd and headers are
+            // 8-byte aligned, it still hits every header field in some group.
             for offset in (0..len).step_by(rounds(23, 1)) {
                 let bit_indexes = if offset % 16 == 0 {
                     0..8

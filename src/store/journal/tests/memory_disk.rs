@@ -1,10 +1,11 @@
 //! An in-memory disk that tracks what is durable and what is only in the page cache. It can inject
-//! faults, and can list every state (image) that a power cut may leave.
+//! faults, and can list states (images) that a power cut may leave. Its rules are:
 //!
-//! A write is durable after the next `sync_data` of its file. A create, rename or remove is durable
-//! after `sync_dir`. A power cut may preserve, lose or tear each unsynced write; tears are at
-//! sector boundaries. Any prefix of the unsynced directory changes may survive. After a failed
-//! sync, the cache still shows data that never reached the disk.
+//! - A write is durable after the next `sync_data` of its file.
+//! - A create, rename or remove is durable after `sync_dir`.
+//! - A power cut may preserve or lose each unsynced write, or tear it at sector boundaries.
+//! - Any prefix of the unsynced directory changes may survive a power cut.
+//! - After a failed sync, the cache still shows data that never reached the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -408,7 +409,8 @@ impl DiskState {
         self.build_image(&self.durable_directory, &no_writes)
     }
 
-    /// Calls `visit` with every state that a power cut may leave.
+    /// Calls `visit` with the states that a power cut may leave. Writes are torn only in the
+    /// patterns that `torn_variants` lists.
     pub fn for_each_crash_image(&self, visit: &mut impl FnMut(Self)) {
         let unsynced_writes = self.unsynced_writes();
         let mut directory = self.durable_directory.clone();

@@ -26,9 +26,8 @@ use ringfort_base::limits::COMMIT_GROUP_BYTES_MAX;
 use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::alarm::detect::sync_bucket;
 
-/// The longest time that the writer delays a group to gather more records. A larger group amortizes
-/// the sync. In a measurement, 20 records per group were enough to make each record's share of the
-/// sync cheaper than handling its request.
+/// The longest time that the writer delays a group so that more records share its sync. In a
+/// measurement, with 20 records per group, the sync cost less than handling their requests.
 const GATHER_DELAY_MAX: Duration = Duration::from_micros(1500);
 
 /// At or above this write rate, new segments are zeroed in larger pieces ([`FillMethod::Folios`]).
@@ -131,9 +130,9 @@ struct Writer<D: Disk, L: CommitListener> {
     /// The number of the last segment that was requested.
     last_requested_segment: u64,
     write_volume: WriteVolume,
-    /// Whether the last idle mark (an empty group, see [`Log::append_idle_mark`]) failed for lack
-    /// of disk space. If so, the mark is not retried until another group is committed. Each retry
-    /// would try to create a segment, and briefly use up all free space.
+    /// Whether the last [`Log::append_idle_mark`] failed for lack of disk space. If so, it is not
+    /// retried until another group is committed, because each retry would briefly use up all free
+    /// space in trying to create a segment.
     idle_mark_lacked_space: bool,
     /// The earliest time for the next idle mark.
     next_idle_mark_at: Instant,
@@ -503,8 +502,8 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
 }
 
 /// Estimates the number of concurrent callers. The estimate rises to `observed_callers` at once,
-/// but falls by at most an eighth per group. The eighth is rounded up, so after a burst the
-/// estimate soon returns to 1, and a single caller commits without a delay.
+/// but falls by at most an eighth per group, rounded up. Rounding down would keep the estimate
+/// above 1 after a burst, which would delay every commit of a single caller.
 pub(in crate::journal) fn estimate_callers(
     previous_estimate: usize,
     observed_callers: usize,

@@ -33,7 +33,8 @@ use crate::partition::scan::end_of_bucket;
 const VERSION: u8 = 1;
 /// The key under which the tree stores the list of indexes and their build progress.
 const BUILD_PROGRESS_KEY: [u8; 8] = [0; 8];
-/// One step handles at most this many objects or rows, which bounds how long writes wait.
+/// A build or sweep step ends when it reaches this many objects or rows. This bounds how long
+/// writes wait.
 const STEP_ITEMS_MAX: usize = 2000;
 const STEP_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The approximate memory that a row uses besides its position.
@@ -334,10 +335,14 @@ impl Indexer {
         if has_disk_space { self.retry_at } else { None }
     }
 
-    /// Runs one bounded step. The first priority is to recheck the keys for which the scrub (the
-    /// daily data check) found a row missing. The other tasks, in order, are: replace a damaged
-    /// tree, apply a new configuration, retry failed work, build an index, and delete the rows of
-    /// removed indexes.
+    /// Runs one bounded step of the first of these tasks that has work:
+    ///
+    /// 1. Recheck the keys for which the scrub (the daily data check) found a row missing.
+    /// 2. Replace a damaged tree.
+    /// 3. Apply a new configuration.
+    /// 4. Retry failed work.
+    /// 5. Build an index.
+    /// 6. Delete the rows of removed indexes.
     pub(crate) fn step(&mut self, main_index: &impl Index) -> Result<(), IndexError> {
         let keys_to_recheck = std::mem::take(&mut *self.shared.keys_to_recheck.lock());
         if !keys_to_recheck.is_empty() {

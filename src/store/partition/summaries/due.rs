@@ -62,9 +62,9 @@ impl DueChanges {
         } else if let Some(row) = new_row
             && row.due_second <= row.section.last_due_second(WallTime::now().as_millis())
         {
-            // The row is unchanged and already due. This write may have aborted a purge of the key,
-            // and the purge sweep may have moved past the row. Adding the row again reports its due
-            // time through `take_earliest_added`, so that the next sweep goes back and retries.
+            // Add an unchanged row again if it is already due. This write may have aborted a purge
+            // of the key, and the purge sweep may have moved past the row. `take_earliest_added`
+            // reports the re-added row, so the next sweep goes back to it.
             self.0.push((row, true));
         }
     }
@@ -318,9 +318,8 @@ impl DueIndex {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Returns up to `limit` rows that are due by `until_second`. The scan starts at `from`, and
-    /// stays within the partition and section of `from`. If the section has further rows, the first
-    /// of them is returned too, even if it is not due.
+    /// Returns up to `limit` rows that are due by `until_second`. The next row, if any, is returned
+    /// too, due or not. The scan starts at `from`, and stays within its partition and section.
     pub fn due_rows(
         &self,
         from: &DueRow,

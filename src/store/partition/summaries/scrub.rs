@@ -3,9 +3,11 @@
 //! compared with the incrementally maintained summary, or replaces a missing summary. The caller
 //! chooses the partition and the pace.
 //!
-//! The scrub also narrows the partition's gaps (key ranges that may be lost). A gap is called
-//! unverified until it has been narrowed. Finally, the scrub checks that the field (secondary)
-//! indexes have the rows for each object.
+//! The scrub has two further jobs:
+//!
+//! - It narrows the partition's gaps (key ranges that may be lost). Until then, a gap is called
+//!   unverified.
+//! - It checks that the field (secondary) indexes have the rows of each object.
 //!
 //! Writes continue during the scrub. If the scrub has already passed a written key, the write is
 //! also applied to the partly recomputed summary. The scrub therefore needs no snapshot between
@@ -275,8 +277,8 @@ impl<I: Index> Shared<I> {
             on_object,
         );
 
-        // After an error, reset the scan but keep the maintained summary. That summary still covers
-        // the objects in the damaged LSM table, so it later shows which keys were lost.
+        // After an error, reset the scan but keep the maintained summary. It still includes the
+        // objects of the damaged LSM table, so a later comparison with it shows what was lost.
         let page = page.inspect_err(|error| {
             self.damage.record(partition, &error.clone().into());
             self.summaries.writer.lock().scrub_scan = None;

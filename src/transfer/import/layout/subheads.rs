@@ -85,9 +85,9 @@ impl Subheadings {
             )));
         }
 
-        // A row of units must have both a label such as `unit` and several words in numeric
-        // columns. Either sign alone could be data: `unit` could be a key in a table of settings,
-        // and a word such as "offline" could replace a reading.
+        // A row of units must have both a label such as `unit` and text in at least three numeric
+        // columns. Either alone could be data: `unit` could be a key in a table of settings, and
+        // "offline" could stand in for a reading.
         let is_units_row = UNIT_LABELS.contains(&first_subheading.field(0).to_lowercase().as_str())
             && count_text_fields(first_subheading) > 2;
         let has_no_key = |row: &SampleRow| matches!(row.field(0), "" | "[0]");

@@ -275,10 +275,9 @@ impl Provider {
 
     /// Returns the provider's URL at which the browser signs in.
     pub(super) fn sign_in_url(&self, flow: &SignOnFlow) -> Result<String, ProviderFailure> {
-        // Some providers return the groups claim only if a scope of the same name is requested.
-        // Others refuse unknown scopes. So the default scopes are requested only if the provider
-        // lists them as supported. Configured scopes (`oauth_scopes`) replace the defaults, and are
-        // always requested.
+        // Some providers return the groups claim only if a scope of the same name is requested, but
+        // others refuse unknown scopes. So request a default scope only if the provider supports
+        // it. If the provider publishes no list of scopes, assume that it supports only `profile`.
         let is_supported_scope = |name: &&str| {
             self.metadata
                 .scopes_supported()
@@ -287,6 +286,7 @@ impl Provider {
                 })
         };
 
+        // Configured scopes replace the defaults, and are requested even if unsupported.
         let mut scopes = BTreeSet::from_iter(self.options.oauth_scopes.iter().map(String::as_str));
         if scopes.is_empty() {
             scopes.extend(

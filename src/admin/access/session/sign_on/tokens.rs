@@ -1,8 +1,8 @@
-//! Parses and verifies the ID tokens of an OpenID provider. The crate `openidconnect` refuses a
-//! token if any standard claim has an unusual type. To tolerate such tokens, this module gives the
-//! crate a copy of the token with only the essential claims. The signature is not valid for that
-//! copy. So the crate checks only the claims, and this module checks the signature on the original
-//! token.
+//! Parses and verifies the ID tokens of an OpenID provider.
+//!
+//! The crate `openidconnect` refuses a token if any standard claim has an unusual type. To tolerate
+//! such tokens, this module lets the crate check a copy with only the essential claims. The
+//! signature does not match that copy, so this module verifies it on the original token.
 
 use std::time::Duration;
 

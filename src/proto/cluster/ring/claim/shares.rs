@@ -63,11 +63,12 @@ impl Shares {
 
     /// Returns how many more owners each zone may add to `owners` in a list of length `list_len`.
     ///
-    /// This enforces only the maximums from `zone_bounds`, because the minimums follow from them.
-    /// When the list grows by one position, the maximum rises only if every zone has reached the
-    /// old maximum or run out of nodes. The old maximum is the new minimum, so every zone meets it.
-    /// When three positions are filled at once from two zones, the maximum is two, so each zone
-    /// gets at least one.
+    /// Enforcing the maximums from `zone_bounds` also meets its minimums, in both ways that lists
+    /// are filled:
+    /// - When a list grows by one position, the maximum rises only after every zone has reached the
+    ///   old maximum or run out of nodes. The old maximum is the new minimum.
+    /// - When three positions are filled at once from two zones, the maximum is two, so each zone
+    ///   gets at least one.
     pub(super) fn capacity_by_zone(&self, list_len: usize, owners: &[usize]) -> Vec<usize> {
         let owners_in_zone = |zone| {
             owners

@@ -1,7 +1,9 @@
 //! Tests a quorum write's state machine step by step, and checks that no order of responses
-//! acknowledges a write too early. An owner is a replica of the key, and a hint is a stored
-//! reminder to repair an owner later. To *remint* a last-write-wins (`lww`) write is to give it a
-//! new version with a higher timestamp.
+//! acknowledges a write too early.
+//!
+//! An *owner* is a node that stores the key. A *hint* is a stored reminder to repair an owner
+//! later. To *remint* a last-write-wins (`lww`) write is to give it a new version with a higher
+//! timestamp.
 
 use std::sync::Arc;
 

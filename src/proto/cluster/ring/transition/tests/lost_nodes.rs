@@ -1,5 +1,5 @@
-//! Tests how a partition's list of owners changes when nodes are gone for good or have lost their
-//! data. A node that has lost its data is refilled from the other owners.
+//! Tests how a partition's list of owners changes when nodes are permanently lost or have lost
+//! their data. A node that has lost its data is refilled from the other owners.
 
 use std::collections::BTreeSet;
 
@@ -72,8 +72,9 @@ fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
         .commit_plan(plan_with_owners(&layout, &[4, 5, 6, 7]), &default_buckets)
         .unwrap();
     layout.accept_loss(&gone_nodes, &default_buckets);
-    // The bucket's three next owners become its current owners. After an accepted loss, every
-    // quorum needs all three, because none of them is known to hold every acked write.
+    // With a replica count of 3, the first three of the four next owners become the current owners.
+    // After an accepted loss, every quorum needs all three, because none of them is known to hold
+    // every acked write.
     assert_eq!(
         (
             phase(&layout),
