@@ -108,7 +108,7 @@ async fn show_requests(client: &Client, as_json: bool) -> CommandResult {
                 request.at,
                 request.machine,
                 request.series.subject(),
-                request.series.result,
+                request.series.result.to_string(),
             ]
         };
         let columns = [

@@ -138,6 +138,10 @@ impl Series {
 
     /// Returns the result's category, and a verb phrase that describes the result. The phrase is
     /// `None` for an API error code.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "all other results are error codes"
+    )]
     fn category_and_phrase(&self) -> (ResultCategory, Option<&'static str>) {
         let (category, phrase) = match self.result {
             // `OTHER_REQUESTS` includes polling by tools and by standby instances of client
@@ -270,6 +274,10 @@ impl Series {
     /// Whether the result is abnormal for a healthy cluster. Returns false for results that can be
     /// routine, such as a failed precondition, a missing key, or a 4xx response from the app. A
     /// change in the rate of such a result can still be reported as a trend.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the category decides for all other results"
+    )]
     pub fn is_failure(&self) -> bool {
         match self.result {
             // A visitor (a caller who is not signed in) can be anybody, so a visitor's bad requests

@@ -175,12 +175,12 @@ fn find_failure(
         calls_within(left, recent_span_s).total_cmp(&calls_within(right, recent_span_s))
     })?;
 
-    let result_phrase = match series.result {
-        SeriesResult::ServerUnavailable if series.detail == NO_ADDRESS => {
+    let result_phrase = match (&series.result, series.detail.as_str()) {
+        (SeriesResult::ServerUnavailable, NO_ADDRESS) => {
             "are not sent, because it has no allowed address".to_owned()
         }
-        SeriesResult::ServerUnavailable => "cannot reach it".to_owned(),
-        SeriesResult::ServerUnfinished => "get no complete response".to_owned(),
+        (SeriesResult::ServerUnavailable, _) => "cannot reach it".to_owned(),
+        (SeriesResult::ServerUnfinished, _) => "get no complete response".to_owned(),
         _ => series.result_phrase(),
     };
     let other_failures_note = if calls_within(series, run.age_s) + 0.5 < failures {

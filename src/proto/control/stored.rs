@@ -156,6 +156,7 @@ pub struct Sections {
 
 impl Sections {
     /// Encodes the sections that are in use, in ascending order of tags.
+    #[expect(clippy::too_many_lines, reason = "a table with a row for each section")]
     fn encode(
         state: &State,
     ) -> Result<Vec<(u32, Blob)>, postcard::SerializerError<Infallible, Infallible>> {

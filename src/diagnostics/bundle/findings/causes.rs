@@ -322,6 +322,10 @@ impl LastingChange {
 
     /// Whether the alarm is a deeper cause of this change, or reports the same problem more
     /// precisely.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other results match the alarm of their name"
+    )]
     fn is_explained_by(&self, alarm: &Finding) -> bool {
         let Some(code) = alarm.code else {
             return false;

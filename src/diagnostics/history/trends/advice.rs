@@ -8,6 +8,10 @@ use ringfort_observe::outcomes::{
 };
 
 /// Returns what to check first for a trend, or an empty string if there is no advice.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "most results have no advice"
+)]
 pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
     let series = &trend.series;
     let has_reported_failures = |view: &SeriesView| {
@@ -97,6 +101,10 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
 
 /// Returns an explanation of the error code in `series.result`, or an empty string if the result
 /// needs none.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "most results need no explanation"
+)]
 pub(super) fn explain_result(series: &Series) -> &'static str {
     match series.result {
         SeriesResult::VersionNeeded => {

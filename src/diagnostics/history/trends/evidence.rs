@@ -613,7 +613,8 @@ fn is_caused_by_lost_machine(trend: &Trend, timeline: &[EntryView], now_ms: u64)
 mod tests {
     use super::SeriesKind;
     use super::{
-        DELETES, Measure, OK, Period, Series, WRITES, have_calls_stopped_at_change, may_cause,
+        DELETES, Measure, Period, Series, SeriesResult, WRITES, have_calls_stopped_at_change,
+        may_cause,
     };
 
     #[test]
