@@ -1,7 +1,8 @@
 """Measures what three nodes cost once they hold many keys. Needs root, an idle machine, and about 30 GB of disk.
 
 steady   the same load at two sizes: readings, as many expiries, queue jobs, and 1 GB of files at rest
-backups  that load, and then saturated writes, without and with increments
+backups  that load with and without increments
+saturated  the rate of batches with and without increments; it enlarges the data
 outage   a node misses 300,000 writes at the larger size, while its peers restart
 quiet    two readings a second, with pauses, beside 1 GB of files
 resize   from three nodes to four and back, then `bucket rm`, under load
@@ -12,6 +13,7 @@ s3, increments  what `tests/run --long s3` runs
 """
 
 import argparse
+import bisect
 import contextlib
 import itertools
 import os
@@ -99,7 +101,7 @@ def making_increments(node):
         base_bytes = sum(path.stat().st_size for path in Path(backup_dir).glob("*.backup.gz"))
         report("the base", {"seconds": time.monotonic() - began, "MB": base_bytes / 1e6})
         wait_for("the check of the base", lambda: node.metric("backup_checked_bytes_total") >= base_bytes)
-        yield
+        yield Path(backup_dir)
 
         # A chain that is left behind would hold back the purges of the next run.
         restart("")
@@ -107,27 +109,26 @@ def making_increments(node):
 
 
 @contextlib.contextmanager
-def running(keys, has_increments=False):
+def running(keys):
     prepare(keys)
     cluster = Cluster(options.binary, options.keep / str(keys), options.memory_mib)
     try:
         cluster.start()
         wait_for("the Merkle trees", lambda: None not in cluster.digests(), 3 * HOUR)
-        with making_increments(cluster.nodes[0]) if has_increments else contextlib.nullcontext():
-            yield cluster
+        yield cluster
     finally:
         cluster.stop()
         cluster.save()
 
 
 @contextlib.contextmanager
-def memory_samples(cluster):
-    """The anonymous MiB of each of the first three nodes, every second."""
+def sampled(measure, period):
+    """The results of `measure`, every `period` seconds."""
     samples, ended = [], threading.Event()
 
     def sample():
-        while not ended.wait(1):
-            samples.append([node.usage()["anonymous MiB"] for node in cluster.nodes[:3]])
+        while not ended.wait(period):
+            samples.append(measure())
 
     with ThreadPoolExecutor() as pool:
         sampler = pool.submit(sample)
@@ -136,6 +137,11 @@ def memory_samples(cluster):
         finally:
             ended.set()
         sampler.result()
+
+
+def memory_samples(cluster):
+    """The anonymous MiB of each of the first three nodes, every second."""
+    return sampled(lambda: [node.usage()["anonymous MiB"] for node in cluster.nodes[:3]], 1)
 
 
 def report(title, figures):
@@ -196,30 +202,50 @@ def saturated_rate(cluster):
     return count / (time.monotonic() - began)
 
 
+def increment_costs(cluster, backup_dir, samples):
+    """What the nodes use while an increment is made, beyond what they use at other times.
+
+    The difference between two runs cannot show this, because compactions make them differ by more.
+    """
+    times = [at for at, _ in samples]
+    spans = []
+    for path in backup_dir.glob("increments/*/*.increment.gz"):
+        began, ended = int(path.name.split("-")[1]) / 1000 - cluster.ahead, path.stat().st_mtime
+        first, last = bisect.bisect(times, began - 0.1) - 1, bisect.bisect(times, ended + 0.1)
+        if first >= 0 and last < len(times) and began > times[0] + options.warm_up:
+            spans.append((first, last, ended - began))
+
+    start = bisect.bisect(times, times[0] + options.warm_up)
+    busy_seconds = sum(times[last] - times[first] for first, last, _ in spans)
+    figures = {"increments": len(spans), "longest s": max(duration for *_, duration in spans)}
+    for name in "processor s", "MB read":
+        totals = [usage[name] for _, usage in samples]
+        busy_total = sum(totals[last] - totals[first] for first, last, _ in spans)
+        other_rate = (totals[-1] - totals[start] - busy_total) / (times[-1] - times[start] - busy_seconds)
+        figures[f"{name} for each"] = (busy_total - other_rate * busy_seconds) / len(spans)
+    return figures
+
+
 def backups():
-    def measure(keys, has_increments):
-        with running(keys, has_increments) as cluster:
-            return measure_steady(cluster, keys)
-
-    def measure_saturated(keys, has_increments):
-        with running(keys, has_increments) as cluster:
-            return saturated_rate(cluster)
-
-    own_costs = []
     for keys in options.keys:
-        without, with_increments = measure(keys, False), measure(keys, True)
-        report("with / without increments", ratios(with_increments, without))
-        own_costs.append(with_increments["processor s"] - without["processor s"])
-    report(
-        "the increments' own processor s",
-        {f"at {keys} keys": it for keys, it in zip(options.keys, own_costs, strict=True)},
-    )
+        with running(keys) as cluster:
+            with making_increments(cluster.nodes[0]) as backup_dir:
+                with sampled(lambda: (time.time(), cluster.usage()), 0.1) as samples:
+                    with_increments = measure_steady(cluster, keys)
+                report("the increments' own cost", increment_costs(cluster, backup_dir, samples))
+            report("with / without increments", ratios(with_increments, measure_steady(cluster, keys)))
 
-    # These writes enlarge the data, so they come last.
-    without, with_increments = (measure_saturated(options.keys[0], it) for it in (False, True))
-    report(
-        "saturated writes a second", {"without": without, "with": with_increments, "ratio": with_increments / without}
-    )
+
+def saturated():
+    with running(options.keys[0]) as cluster:
+        before = saturated_rate(cluster)
+        with making_increments(cluster.nodes[0]):
+            with_increments = saturated_rate(cluster)
+            lag = time.time() + cluster.ahead - cluster.nodes[0].metric("backup_current_timestamp_seconds")
+        after = saturated_rate(cluster)
+
+    figures = {"without": before, "with": with_increments, "without, again": after}
+    report("writes a second", figures | {"ratio": 2 * with_increments / (before + after), "lag s": lag})
 
 
 def outage():
@@ -300,7 +326,7 @@ def resize():
     shutil.rmtree(cluster.dir)
 
 
-PARTS = {part.__name__: part for part in (steady, backups, outage, quiet, resize)}
+PARTS = {part.__name__: part for part in (steady, backups, saturated, outage, quiet, resize)}
 for part in (large.history, large.uploads, large.restore, seaweed.s3, increments.increments):
     PARTS[part.__name__] = lambda part=part: part(options)
 
