@@ -78,6 +78,7 @@ def prepare(keys):
         shutil.copytree(lone.nodes[0].data / "index/db", node.data / "index/db", ignore=caches)
         if (chunks := lone.nodes[0].data / "index/chunks").exists():
             shutil.copytree(chunks, node.data / "index/chunks")
+        node.adopt_index()
     shutil.rmtree(lone.dir)
     os.sync()
 

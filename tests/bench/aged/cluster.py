@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -86,6 +87,25 @@ class Node:
             wait_for("the node's exit", lambda: not self.pids())
             self.group.rmdir()
             self.process = None
+
+    def adopt_index(self):
+        """Makes a stopped node accept an index that was copied from another one.
+
+        The index is ahead of the journal, so the next start replaces the journal and records a data loss.
+        This keeps the new journal, and undoes the record.
+        """
+        saved = self.data.with_suffix(".saved")
+        shutil.copytree(self.data, saved, ignore=shutil.ignore_patterns("index", "*.sock"))
+        self.start()
+        self.get("/v1/status")
+        self.stop()
+
+        shutil.copy(saved / "journal/marks", self.data / "journal")
+        shutil.rmtree(saved / "journal")
+        for name in "index", "journal":
+            (self.data / name).rename(saved / name)
+        shutil.rmtree(self.data)
+        saved.rename(self.data)
 
     def drop_page_cache(self):
         """Cached pages from an earlier start would not count towards the cap."""
