@@ -59,8 +59,8 @@ mod rescue;
 use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
-/// The timeout for each of the two final writes at shutdown, so that a hung disk cannot block it.
-/// Those writes save the node's stop event and the repeat counts of its crash reports.
+/// The timeout for saving the node's stop event, and for saving the repeat counts of its crash
+/// reports. It keeps a hung disk from blocking the shutdown at these steps.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping worker process waits for its blocking threads. A thread that waits for a
@@ -307,8 +307,8 @@ fn run_crash_sender(data_dir: &Path) -> Result<u8, Failure> {
     Ok(runtime.block_on(crash_sender::run(data_dir)).code())
 }
 
-/// Returns advice to append to the error message, if a restart cannot fix the error's cause.
-/// Returns an empty string for other errors.
+/// Returns advice to append to the error message, for known I/O errors that a restart cannot fix.
+/// Returns an empty string for any other error.
 fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     let mut io_errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
@@ -565,7 +565,8 @@ fn start_membership_tasks(
     membership_task
 }
 
-/// Binds the ports for clients.
+/// Creates the configuration reloader, which provides the TLS certificate, and binds the ports for
+/// clients.
 async fn bind_client_ports(
     run_args: &NodeArguments,
     config: &Config,

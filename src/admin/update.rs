@@ -220,7 +220,8 @@ impl UpgradeService {
         self.begin_rollout(caller, pending_release).await.map(Some)
     }
 
-    /// Downloads and verifies a release, and stores it on this machine.
+    /// Downloads and verifies a release, and stores it on this machine. Returns `None` if there is
+    /// no release to download.
     pub async fn download_release(
         &self,
         download: DownloadFn,

@@ -205,8 +205,8 @@ async fn read(
         return Ok(lookup_response(&lookup, &headers));
     }
 
-    // Any other request holds one of the node's limited slots for concurrent requests.
-    // `long_poll::respond` releases that slot before it waits.
+    // Other callers may wait longer, so wait in `long_poll::respond`. It first releases the
+    // request's slot, which counts against the node's limit on concurrent requests.
     Ok(long_poll::respond(
         &node.clone(),
         &caller.clone(),

@@ -86,9 +86,10 @@ fn value_response(
 
 /// Long-polls one key for `GET /v1/kv/{bucket}/{key}`.
 ///
-/// If the key cannot be watched, for example because too many buckets are watched already, the
-/// request fails if `is_wait_required` is set, and otherwise gets an immediate response. The flag
-/// is set for `?wait=`, but not for the `Prefer` header, which a server may ignore.
+/// `is_wait_required` decides what happens if the key cannot be watched, for example because too
+/// many buckets are watched already:
+/// - If true (`?wait=`), the request fails.
+/// - If false (the `Prefer` header, which a server may ignore), it gets an immediate response.
 pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,

@@ -342,7 +342,8 @@ pub(crate) async fn read_version(
 /// Parses the options of a write or a removal:
 /// - `?from=` is the time at which the change takes effect.
 /// - `If-Match` sets `base_version`, the version that the client expects to replace.
-/// - `If-None-Match: *` sets `base_version` to 0, which requires that no version exists.
+/// - `If-None-Match: *` sets `base_version` to 0, which requires that the document has neither
+///   current content nor a staged version.
 fn parse_version_options(query: &Query, headers: &HeaderMap) -> Result<VersionOptions, Problem> {
     let bad_condition = || {
         Problem::bad_request(

@@ -192,9 +192,8 @@ pub(crate) fn program_routes() -> Routes {
                 "Send a program's heartbeat",
                 program_heartbeat,
             )
-            // `CheckedByHandler` admits even tokens that are limited to some buckets. A program
-            // with such a token needs a session from this route to take a lock in a `register`
-            // bucket.
+            // Admit even tokens that are limited to some buckets. A program with such a token needs
+            // a session from this route to take a lock in a `register` bucket.
             .accessing(AccessedData::CheckedByHandler)
             .described(describe_program_heartbeat),
         ],

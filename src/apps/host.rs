@@ -2,7 +2,8 @@
 //! node, and passes requests to it. The code runs in child processes, the "engine processes".
 //!
 //! During a deployment, the previous version serves requests until the new version has loaded. If
-//! the new version fails on this node, the [`Host`] proposes a rollback.
+//! the new version loads but its calls then keep failing on this node, the [`Host`] proposes a
+//! rollback.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -313,9 +314,9 @@ impl Host {
             .try_acquire_many_owned(permit_count)
             .map_err(|_full| CallError::Busy)?;
 
-        // The token's hash keeps the idempotency keys of different tokens apart. Omit it below data
-        // format level 4. The cluster may then have older nodes that do not use the hash, and a
-        // retry must get the same key on every node.
+        // The token's hash keeps the idempotency keys of different tokens apart. A retry must get
+        // the same key on every node, so omit the hash while the cluster may contain older nodes
+        // that do not use it, which is below data format level 4.
         let token_hash = match caller.token_identity() {
             Some(token_hash) if self.control.state().level() >= FormatLevel::FOUR => {
                 Some(token_hash)
@@ -536,7 +537,8 @@ impl Host {
         })))
     }
 
-    /// Rolls the active version back if it fails on this node during its trial period.
+    /// Rolls the active version back if its calls keep failing on this node during its trial
+    /// period. A version that fails to start is not rolled back.
     async fn roll_back_if_failing(&self) -> Result<(), NodeError> {
         let state = self.control.state();
         let app = &state.sections.app;

@@ -1,6 +1,6 @@
 //! Parses and validates `app.toml`, the app's manifest. The app is JavaScript code that runs inside
 //! the cluster, and the manifest declares its resources. A resource has the same fields in the
-//! manifest as in the HTTP API. Each error names its line in the file.
+//! manifest as in the HTTP API. A syntax or validation error names its line in the file.
 //!
 //! An "export" is a function that the app's code exports. A source imports a file on a schedule,
 //! and a sink delivers a bucket's changes as events.

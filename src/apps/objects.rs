@@ -68,12 +68,12 @@ pub const CALL_BYTES_MAX: usize = 128 << 10;
 const ONCE_KEY_BYTES_MAX: usize = 512;
 /// The maximum number of calls that may wait for one object.
 const WAITING_CALLS_MAX: usize = 256;
-/// The number of permits for the calls that originate at this node. Calls forwarded by other nodes
-/// take none. Each call takes one permit, plus one for every [`BYTES_PER_PERMIT`] of its argument.
+/// The number of permits for the calls that originate at this node. Each call takes one permit,
+/// plus one for every [`BYTES_PER_PERMIT`] of its argument. Calls from visitors (callers who are
+/// not signed in) have separate permits, and calls forwarded by other nodes need none.
 ///
-/// The number is chosen so that the calls that this node forwards fill at most half of a peer
-/// connection's limit on in-flight requests. The other half stays free for the Paxos messages that
-/// commit the calls' writes.
+/// The number is half of a peer connection's limit on in-flight requests, so that forwarded calls
+/// leave room for the Paxos messages that commit their writes.
 const CALL_PERMIT_COUNT: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
 /// The maximum number of turns that run concurrently. Each turn holds its object's row in memory.

@@ -14,9 +14,9 @@ use ringfort_proto::resource::ResourceKind;
 /// How long an outage must last before the alarm is raised. A short restart of the server should
 /// not raise the alarm.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
-/// The alarm expires this long after the last failed request, because the retry that ends the
-/// outage may run on another node. The period is much longer than the retry interval of a waiting
-/// job, which is at most 30 s.
+/// An outage expires this long after its last failed request. This node may never see the server
+/// recover, because the successful retry may run on another node. The value is well above the 30 s
+/// that a waiting job may take to retry.
 const ALARM_EXPIRY: Duration = Duration::from_secs(150);
 
 /// The current outages, by server name.

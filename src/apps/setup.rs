@@ -317,9 +317,9 @@ impl<'p> SetupPlan<'p> {
             .map(|(field, _)| field.clone());
         let criticality = bucket.criticality;
 
-        // If the manifest omits the bucket's kind, require the default kind, even of an existing
-        // bucket. The app's code relies on the kind. Other omitted settings keep their current
-        // values.
+        // Most settings that the manifest omits keep their current values. An omitted kind instead
+        // means the default kind, even for an existing bucket, because the app's code relies on the
+        // kind.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
         let existing_definition = self
             .state

@@ -34,8 +34,9 @@ use ringfort_runtime::worker;
 
 /// How long a status request waits for this node to finish loading a new version.
 const VERSION_SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The grace period before an `AppFailing` alarm is raised. A newly joined machine needs time to
-/// fetch the app's package, and an external server may be briefly down.
+/// How long the `AppFailing` alarm is delayed if the app cannot start, or if its jobs keep failing.
+/// A newly joined machine needs time to fetch the app's package, and a job's external server may be
+/// briefly down.
 const ALARM_GRACE_MS: u64 = 10_000;
 /// How long the `AppFailing` alarm stays raised after an automatic rollback.
 const ROLLBACK_ALARM_DURATION_MS: u64 = 24 * 3_600_000;

@@ -215,7 +215,8 @@ impl PackageStore {
         let _prune_result = worker::run_blocking("pruning packages", move || Ok(prune())).await;
     }
 
-    /// Deletes the stored packages that the cluster no longer refers to, except recent uploads.
+    /// Deletes the stored packages that the cluster no longer refers to, except recent uploads. One
+    /// call checks at most `PRUNE_BATCH_SIZE` packages.
     pub(crate) async fn prune(self: Arc<Self>) -> Result<(), NodeError> {
         for (file, version) in self
             .files

@@ -49,17 +49,18 @@ use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// The limit on a role's replaced processes that are still finishing their jobs. The same limit
-/// applies separately to the processes that run one job in isolation. It is low because each
-/// process may hold a full JavaScript heap.
+/// The limit for each of two kinds of extra process. It is low because each process may hold a full
+/// JavaScript heap. The kinds are:
+/// - A role's replaced processes that are still finishing their jobs.
+/// - The processes that each run one job in isolation.
 const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The retry delay after a process has failed to start.
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long speculation is disabled after a speculative method has exceeded a resource limit. Such
-/// a method runs on a possibly stale copy of its object's state. Without the pause, every stale
-/// copy could force another process restart.
+/// A *speculative* call runs a method on a possibly stale copy of its object's state. After such a
+/// call exceeds a resource limit, speculation is disabled for this long. Without the pause, every
+/// stale copy could force another process restart.
 const SPECULATION_PAUSE: Duration = Duration::from_secs(60);
 /// The maximum number of crash reports for one version, with one report per distinct failure. More
 /// reports would evict the node's own crash reports.
@@ -73,12 +74,12 @@ pub(crate) type CallReceiver = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 /// The sending end of each role's call queue. The map is empty for a package without code.
 pub(crate) type CallQueues = BTreeMap<Role, mpsc::Sender<Call>>;
 
-/// The counts that determine whether the app is rolled back automatically. Index 1 counts the timer
-/// runs of stored objects, and index 0 the other calls.
+/// The counts that determine whether the app is rolled back automatically. Index 0 counts ordinary
+/// calls, and index 1 the timer runs of stored objects.
 ///
-/// There is no rollback if only one sender (a device or an object) fails while others succeed. In a
-/// combined count, one faulty device could look like two senders: the device itself, and the timer
-/// of the object that it uses.
+/// They are separate because the failures of a single sender cause no rollback while other senders
+/// succeed. In a combined count, one faulty device could look like two senders: the device, and the
+/// timer of the object that it uses.
 pub(crate) type RollbackCounts = [CallCounts; 2];
 
 pub(crate) struct Version {
@@ -154,8 +155,8 @@ impl VersionStats {
         let [call_counts, timer_counts] = &mut self.rollback_counts;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
 
-        // If the app has visitors, a timer or a method that a job calls may be processing their
-        // input. So treat such a call like a call from a visitor.
+        // Timer runs, and method calls made by jobs, may be processing a visitor's input. If the
+        // app has visitors, treat these like calls from a visitor.
         let sender_id = if is_timer {
             None
         } else {

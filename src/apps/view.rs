@@ -66,8 +66,8 @@ pub struct AppVersion {
     pub at: String,
 }
 
-/// The app's status on one machine. The counters reset when the machine starts a version of the
-/// app.
+/// The app's status on one machine. The counters, except those in `timers`, reset when the machine
+/// starts a version of the app.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AppMachine")]
 pub struct AppMachineStatus {

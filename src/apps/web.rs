@@ -91,7 +91,8 @@ impl Web {
         }
     }
 
-    /// The pages of the version that runs on this node.
+    /// The pages of the app version that runs on this node. `None` if there are no pages or the app
+    /// is suspended.
     pub fn pages(&self) -> Option<Arc<Pages>> {
         let pages = self.host.running_app.borrow().pages.clone()?;
         if self.host.is_suspended() {

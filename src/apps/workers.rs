@@ -76,8 +76,9 @@ fn take_options() -> TakeOptions {
     }
 }
 
-/// Converts an attempt's outcome to a report for the queue. The app's error text may contain user
-/// data. It is passed on unredacted, because the queue stores it only with the job's own data.
+/// Converts an attempt's outcome to a report for the queue. The app's error text is not redacted,
+/// although it may contain user data: the queue stores it only in the job, beside the job's
+/// payload.
 fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u64) -> Report {
     let [min_ms, max_ms] = REFUSAL_DELAY_RANGE_MS;
     match outcome {

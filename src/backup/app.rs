@@ -23,9 +23,11 @@ pub trait AppPackages: Send + Sync {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>>;
     /// Checks that this machine is allowed to run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
-    /// Deploys the package and returns true. If the cluster already has a different package,
-    /// changes nothing and returns false. The background jobs (tasks, sources and sink consumers)
-    /// in `paused_job_names` must stay paused, because the package no longer declares them.
+    /// Deploys the package, unless the cluster already has an app. Returns false if that app is a
+    /// different package.
+    ///
+    /// `paused_job_names` are the background jobs (tasks, sources and sink consumers) that must
+    /// stay paused, because the package does not declare them.
     fn restore<'a>(
         &'a self,
         caller: &'a Caller,

@@ -31,17 +31,19 @@ use ringfort_proto::level::FormatLevel;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 
-/// The shortest time between two bases that replace a failed chain. It doubles with each such base,
-/// so that a lasting fault cannot fill the destination with bases.
+/// The initial backoff between two bases that each replace a failed chain. The backoff doubles, up
+/// to the backup interval, so that a persistent fault cannot fill the destination with bases.
 const REPLACEMENT_GAP_MIN: Duration = Duration::from_mins(5);
-/// How long each node waits after its predecessor before it replaces a chain in a directory.
+/// Staggers the nodes' attempts to replace a failed chain in a backup directory. Each node waits
+/// this long, multiplied by its position in the member list.
 const REPLACEMENT_STAGGER: Duration = Duration::from_secs(90);
 /// A destination that has needed a base for this long counts as failing.
 const MISSING_CHAIN_TOLERANCE: Duration = Duration::from_mins(10);
-/// How long a restore waits for the increment that lets it be undone.
+/// How long a restore waits for the increment that it requests before replacing a bucket. That
+/// increment allows the restore to be undone.
 const REQUESTED_INCREMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What this node knows about the chains, beyond the control state.
+/// This node's in-memory state for the chains. The replicated part is in the control state.
 #[derive(Default)]
 pub(crate) struct LocalChains {
     /// The ids of the chains whose bases this node is writing.
@@ -55,13 +57,14 @@ pub(crate) struct LocalChains {
 struct DestinationState {
     /// Why this node's attempts to start or extend a chain fail.
     failure: Option<String>,
-    /// Since when this node has seen the need for a base ahead of schedule.
+    /// When this node noticed that a failed or missing chain needs a new base.
     base_needed_since: Option<Instant>,
-    /// When this node last began a base to replace a failed chain, and the gap until the next one.
+    /// When this node last began a base to replace a failed chain, and the backoff until the next.
     last_replacement: Option<(Instant, Duration)>,
-    /// The settings to which `last_replacement` applies. A change of settings is no failure.
+    /// The settings at the last check. A change resets the backoff in `last_replacement`, because a
+    /// chain that ends for this reason has not failed.
     settings_digest: Option<u64>,
-    /// Whether this node has stored a base. The cluster's list of backups shows that only later.
+    /// Whether this node has stored a base. Needed because the cluster's list of backups lags.
     has_stored_base: bool,
 }
 
@@ -87,14 +90,15 @@ impl DestinationState {
 /// A chain whose base is being written.
 pub(crate) struct NewChain {
     registration: Registration,
-    /// The chain's first revision, apart from the name and size of the base.
+    /// The chain's first revision. Its `tip` is set once the base's name and size are known.
     chain: Chain,
     tip: Tip,
     pub base_time: BaseTime,
     pub snapshot: Arc<Snapshot>,
 }
 
-/// While this value exists, the chain with this id does not count as abandoned.
+/// A guard that keeps `id` in `writing_bases`. Without that entry, this node would end the
+/// unfinished chain as abandoned.
 struct Registration {
     id: u64,
     writing_bases: Arc<Mutex<BTreeSet<u64>>>,
@@ -150,7 +154,7 @@ impl Backups {
         }
     }
 
-    /// Returns once this node's control state has the change.
+    /// Proposes a command through Raft, and waits until this node has applied it.
     async fn propose(&self, command: ChainCommand) -> Result<(), NodeError> {
         self.control
             .raft
@@ -160,8 +164,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Whether this node should write a base now, ahead of schedule, because the destination has no
-    /// chain that can go on.
+    /// Whether this node should write a base now, ahead of schedule, because the destination's
+    /// chain is missing, has failed or has grown too long.
     pub(crate) fn needs_base(&self, destination: Destination) -> bool {
         let state = self.control.state();
         let chains = &state.sections.backup_chains;
@@ -174,7 +178,8 @@ impl Backups {
             .into_iter()
             .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
 
-        // The first backup of a cluster is left to the schedule.
+        // Require an earlier backup, so that a cluster's first backup is never made ahead of
+        // schedule.
         let settings_digest = self.chain_settings_digest(destination);
         let has_stored_base = self
             .chains
@@ -204,7 +209,7 @@ impl Backups {
             return true;
         }
 
-        // Uploads to S3 are coordinated by their scheduler.
+        // S3 needs no stagger here, because the upload scheduler already coordinates the nodes.
         let stagger = match destination {
             Destination::Directory => {
                 REPLACEMENT_STAGGER * u32::try_from(self.schedule_slot().0).unwrap_or(0)
@@ -215,8 +220,9 @@ impl Backups {
         needed_since.elapsed() >= stagger && local_state.replacement_delay().is_zero()
     }
 
-    /// Registers a chain and takes the snapshot of its base. `None` if the backup gets no
-    /// increments. A failure is only recorded, because an ordinary backup is better than none.
+    /// Registers a chain and takes the snapshot for its base. Returns `None` if this node makes no
+    /// increments for the destination, or on failure. A failure is recorded but not returned, so
+    /// that the caller still makes a full backup.
     pub(crate) async fn begin_chain(&self, destination: Destination) -> Option<NewChain> {
         let settings_digest = self.chain_settings_digest(destination)?;
         self.record_replacement(destination);
@@ -227,7 +233,7 @@ impl Backups {
             .ok()
     }
 
-    /// If the base that begins now replaces a failed chain, lengthens the gap until the next one.
+    /// If the new base replaces a failed chain, starts or doubles the backoff for replacements.
     fn record_replacement(&self, destination: Destination) {
         let interval = self.configuration.current().backup_interval;
         let mut by_destination = self.chains.by_destination.lock();
@@ -273,8 +279,9 @@ impl Backups {
             .get(&id)
             .ok_or(NodeError::Busy)?;
 
-        // The base reads each key from a read quorum only. It can therefore miss a write that is
-        // in flight, and this comparison of all replicas keeps such writes ahead of the cursor.
+        // Compute the chain's cursor by running an increment that saves nothing. The base reads
+        // only a read quorum, so it can miss a write in flight. Comparing all replicas finds such a
+        // write and keeps the cursor before it, so that a later increment saves it.
         let mut changes = Increment::new(&self.kv, &snapshot, chain.cursor.clone());
         while changes.next_batch(|_| false).await?.is_some() {}
 
@@ -309,7 +316,8 @@ impl Backups {
         })
     }
 
-    /// Takes a snapshot. If machines are missing, the error names a bucket that needs them.
+    /// Takes a snapshot. If too many nodes are down, the error names a bucket without a read
+    /// quorum.
     async fn take_chain_snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
         self.kv.take_snapshot().await.map_err(|error| {
             let view = self.control.view();
@@ -383,7 +391,8 @@ impl Backups {
             .failure = None;
     }
 
-    /// Why a destination gets no increments, if this node is to blame or has tried in vain.
+    /// Why a destination gets no increments, if that deserves an alarm on this node: its own
+    /// attempts fail or stall, or a needed base is delayed.
     pub(crate) fn chain_failure(&self, destination: Destination) -> Option<String> {
         /// A running increment counts as stalled after this time.
         const OVERDUE: Duration = Duration::from_mins(30);
@@ -397,7 +406,8 @@ impl Backups {
             return Some(format!("increments cannot start: {reason}"));
         };
 
-        // One failed attempt is no news: machines restart, and the retry follows within seconds.
+        // Report a failure only once the increment is overdue. A single attempt may fail because a
+        // machine restarts, and is retried within seconds.
         let Conditions {
             now_ms,
             interval,
@@ -439,8 +449,8 @@ impl Backups {
         self.current_at_ms().is_some() && !self.excluded_buckets().contains(name)
     }
 
-    /// Has an increment saved at once, and returns a time that restores it. `None` if this node
-    /// makes no increments.
+    /// Requests an increment now, and waits until it is saved. Returns its restore time, or `None`
+    /// if there is no chain and this node makes no increments.
     pub(crate) async fn save_increment_now(&self) -> Result<Option<u64>, NodeError> {
         if self.current_at_ms().is_none() {
             let destinations = [Destination::Directory, Destination::S3];

@@ -24,9 +24,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node polls its peers while the cluster has a recent backup.
 const POLL_INTERVAL: Duration = Duration::from_secs(600);
 const POLL_INTERVAL_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
-/// Default backups are stored in the data directory if no other destination is configured. The
-/// first one waits this long after the node has started and has data. By then the cluster holds
-/// more than its first key, and a new release is past the period in which it may be rolled back.
+/// How long a node must have been running with data before it makes its first default backup. The
+/// delay lets the cluster collect more than its first key, and outlasts the period in which a new
+/// release may be rolled back.
+///
+/// A default backup is one that is stored in the data directory because no destination is
+/// configured.
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(300);
 /// How long a cluster may have data and no backup before the backup counts as missing. This is long
 /// enough for several nodes to attempt a backup.
@@ -242,9 +245,9 @@ impl Backups {
 
         let mut tracker = self.coverage.tracker.lock();
         tracker.has_data = has_data;
-        // While no backup is needed, advance `backup_needed_since_ms`, but only to the time of the
-        // previous check. Data may have arrived since then although `has_data` is still false,
-        // because the key counts behind `has_data` are updated with a delay.
+        // While no backup is needed, advance `backup_needed_since_ms`, but only to the previous
+        // check. `has_data` is derived from key counts that lag, so it may miss data written since
+        // then.
         let previous_check_ms = std::mem::replace(&mut tracker.last_checked_ms, now_ms);
         if !are_backups_enabled || !has_data {
             tracker.backup_needed_since_ms = previous_check_ms;

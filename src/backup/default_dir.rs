@@ -5,8 +5,8 @@
 //! 1. Client writes come first. Backups are deleted before the node would refuse writes for lack of
 //!    space.
 //! 2. One backup, the preferred backup, is never deleted to make room for a new one, because the
-//!    new backup may fail. It is normally the newest backup that contains stored values.
-//!    Its increments are deleted last.
+//!    new backup may fail. It is normally the newest backup that contains stored values. Its
+//!    incremental backups may be deleted, but only after all other backups.
 //! 3. The total size, including the file being written, stays within the setting `backup_space`.
 //!
 //! Only Ringfort writes to the default backup directory, so the rules cover every backup in it.
@@ -42,7 +42,8 @@ pub(super) struct DefaultDir {
     /// The free space that backups must leave on the disk.
     backup_headroom: u64,
     folder_sizes: folder::Sizes,
-    /// A folder of increments that is never deleted to make room.
+    /// A folder of incremental backups that must not be deleted to make room. The full backup that
+    /// they build on (their base) is spared too.
     pub spared_folder: Option<PathBuf>,
 }
 
@@ -269,9 +270,11 @@ impl DefaultDir {
         Ok((paths, sizes))
     }
 
-    /// The paths and sizes of the backups, the least valuable first. The last is the preferred
-    /// backup. Normally that is the newest backup that contains stored values and is not dated in
-    /// the future. Each backup is preceded by the folder of its increments.
+    /// The paths and sizes of the backups in the order of deletion. Each backup is preceded by the
+    /// folder of its increments.
+    ///
+    /// The last entry is the preferred backup: normally the newest one that contains stored values
+    /// and is not dated in the future.
     fn ranked_backups(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
         let now_ms = WallTime::now().as_millis();
         let mut backups = Vec::new();
@@ -297,8 +300,9 @@ impl DefaultDir {
             }
         }
 
-        // The remaining folders have lost their bases. The base of a spared folder counts as the
-        // preferred backup.
+        // The folders left in `folders` have no base any more, so they are deleted first. If a
+        // folder is spared, an entry of size 0 for it takes the last place, that of the preferred
+        // backup.
         let spared_base = self.spared_folder.clone().map(|folder| (folder, 0));
         Ok(folders.into_iter().chain(ranked).chain(spared_base).unzip())
     }

@@ -134,9 +134,9 @@ impl Backups {
         Ok(chunks)
     }
 
-    /// The backup schedule as configured, even if it is not in effect. For example, a cluster that
-    /// was restored as a copy writes no backups outside its data directory. But it can still list
-    /// and read the backups in the configured directory.
+    /// The backup schedule as configured, even if it is not in effect. A cluster that was restored
+    /// as a copy writes no backups outside its data directory, but needs the configured directory
+    /// to list and read the backups there.
     pub(super) fn schedule(&self) -> Option<Schedule> {
         self.configuration
             .current()
@@ -187,10 +187,9 @@ impl Backups {
         if !self.is_default_dir(&schedule.dir) {
             return Some(slot_ms);
         }
-        // `coverage` tracks the whole cluster's backups, and may ask for a default backup ahead of
-        // schedule. It learns of backups by polling, so it may not have seen this node's newest
-        // backup yet. So if this node already has a backup for the current slot, wait for the next
-        // slot. `coverage` then decides only whether a backup is needed at all.
+        // `coverage`, which tracks the whole cluster's backups, may ask for a default backup ahead
+        // of schedule. If this node already has a backup for the current slot, wait for the next
+        // slot anyway, because `coverage` polls and may not have seen that backup yet.
         if newest_ms.is_some() && slot_ms > now_ms {
             return self
                 .coverage
@@ -209,7 +208,8 @@ impl Backups {
         Some((schedule.dir, reason))
     }
 
-    /// Gives a written backup its final name, prunes the old ones, and starts the backup's chain.
+    /// Gives a written backup its final name, and prunes the old ones. If incremental backups will
+    /// build on this backup, also starts their chain.
     async fn publish_backup(
         &self,
         schedule: &Schedule,
@@ -298,10 +298,10 @@ impl Backups {
             let written_bytes = digest.bytes;
             digest.update(&chunk);
             let chunk_bytes = chunk.len() as u64;
-            // The estimate of the space needed, in case this chunk does not fit: the bytes written
-            // so far plus 10 %, plus the chunk. Later attempts do not start without that much
-            // space, so an overestimate would block a backup that fits. Extrapolating to the whole
-            // backup could overestimate, because buckets compress differently.
+            // If this chunk does not fit, later attempts start only once `needed_bytes` are
+            // available. An overestimate would block a backup that fits, so add only 10 % to the
+            // bytes written. Extrapolating to the whole backup could overestimate, because buckets
+            // compress differently.
             let needed_bytes = written_bytes + written_bytes / 10 + chunk_bytes;
             let disk_space = disk_space.clone();
             let write_chunk = move || {
@@ -491,8 +491,9 @@ impl BaseWriter for Backups {
     }
 
     fn retry_delay(schedule: &Schedule, failure: &Failure) -> Duration {
-        // An attempt with a disk error fails early and costs little. Any other failed attempt may
-        // have read most of the data, and has added an entry to the audit log.
+        // Retry a disk error without back-off, because such an attempt fails early and costs
+        // little. Any other failed attempt may have read most of the data, and has added an entry
+        // to the audit log.
         if Self::is_destination_error(schedule, &failure.error) {
             Duration::ZERO
         } else {

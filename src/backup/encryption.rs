@@ -11,8 +11,8 @@ use super::BodyChunks;
 use ringfort_config::age_key::{self, AgeKey};
 use ringfort_runtime::worker;
 
-/// The output buffer for the ciphertext. The `age` writer owns its output until the encryption
-/// ends. A second handle to the buffer lets the ciphertext be sent while encryption continues.
+/// A buffer from which ciphertext can be taken while encryption continues. It is shared because the
+/// `age` writer does not give back its output until the encryption ends.
 #[derive(Clone, Default)]
 struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 

@@ -19,7 +19,7 @@ use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::{SavedBackup, Schedule};
 use ringfort_runtime::cluster::NodeIdentity;
 
-/// A full backup that may begin a chain.
+/// A full backup on which a chain of incremental backups may build.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BaseFile {
     pub name: String,
@@ -219,10 +219,12 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Frees space before a new backup, by deleting the backups that exceed the retention limit (the
-/// setting `backup_keep`). Such backups can exist if an admin has lowered the limit.
+/// setting `backup_keep`). Such backups exist if an admin has lowered the limit, or if extra
+/// backups were made ahead of schedule.
 pub(super) fn prune(schedule: &Schedule, identity: &NodeIdentity, now_ms: u64) -> io::Result<()> {
     let local_backups = list_local_backups(&schedule.dir, identity)?;
-    // Bases that were made ahead of schedule must not take the room of the scheduled ones.
+    // Retain by count instead of by time span. Otherwise extra backups that were made ahead of
+    // schedule would all be retained, and could leave no room for the scheduled ones.
     let schedule = &Schedule {
         retention_count: schedule.scheduled_count(),
         retention_span: std::time::Duration::ZERO,

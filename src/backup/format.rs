@@ -21,18 +21,21 @@
 //! "Format N" is the format version that introduced the line. [`Record`] describes each line.
 //! A reader must check the last line before it trusts any of the file.
 //!
-//! An *increment* holds the changes since the previous file of its chain. It has these lines, too:
+//! A *chain* is a full backup followed by *increments*. Each increment holds the changes since the
+//! previous file of the chain, and may contain these additional lines:
 //!
 //! ```text
 //! {"increment":{"format":1,"release":"0.6.0","cluster":"…","at":"…","previous":"…"}}
-//! {"definitions":{"buckets":[…],"parts":[…],"feeds":[…]}}   if any has changed; then the changed parts
+//! {"definitions":{"buckets":[…],"parts":[…],"feeds":[…]}}   if changed; then each changed `Part`
 //! {"bucket":{"name":"devices","id":7,…}}                    a new bucket, with all its lines
 //! {"rows":{"bucket":7,"of":"values"}}                       then changed values or files of that bucket
 //! {"key":"a","deleted":true}
-//! {"delivered":{"segment":{…},"progress":"…"}}              voids earlier `undelivered` lines
+//! {"delivered":{"segment":{…},"progress":"…"}}              cancels earlier `undelivered` lines
 //! {"highest_versions":{"7":1797768000000}}
 //! ```
-//! An `undelivered` line without an `id` follows the value in whose outbox it waits.
+//!
+//! A strongly consistent key keeps its undelivered changes in its own *outbox*. In an increment,
+//! their `undelivered` lines have no `id`, and follow the key's value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -64,9 +67,9 @@ use ringfort_proto::sources;
 /// numbers. Format 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`.
 /// Format 5 adds `archives`.
 pub const NEWEST_FORMAT: u32 = 5;
-/// The format version of a backup that has no `archives` line. Declaring this older version lets
-/// older clusters restore the backup. Restoring archives requires level 4 of the cluster's internal
-/// data format, which is numbered separately.
+/// The format version that a backup declares if it has no `archives` line, so that older clusters
+/// can restore it. A cluster can restore archives only from level 4 of its internal data format,
+/// which is unrelated to the backup format's version.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
 
 /// The newest version of the format of increments.
@@ -102,12 +105,12 @@ pub struct IncrementHeader {
     pub cluster: String,
     /// The time of the increment's snapshot, in RFC 3339 format.
     pub at: String,
-    /// The same time for the file that the increment builds on.
+    /// The snapshot time of the previous file in the chain.
     pub previous: String,
 }
 
-/// A group of lines before the first bucket. An increment replaces a part as a whole. The variants
-/// are in the order of the lines.
+/// A group of related lines that precede the first bucket. If anything in a part changes, the next
+/// increment repeats the whole part. The variants are in file order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
@@ -118,12 +121,14 @@ pub enum Part {
     Version(String, u64),
 }
 
-/// What exists at the time of an increment. A restore drops everything else.
+/// The buckets, parts and feeds that exist at the time of an increment. A restore drops any others
+/// that earlier files of the chain contain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedDefinitions {
     pub buckets: Vec<BucketHeader>,
     pub parts: Vec<Part>,
-    /// See [`SavedChange::feed`].
+    /// The ids of the feeds. A feed is a sink's subscription to a bucket; see
+    /// [`SavedChange::feed`].
     pub feeds: Vec<u32>,
 }
 
@@ -142,7 +147,7 @@ impl Section {
     pub const ALL: [Self; 3] = [Self::Values, Self::Refused, Self::Archives];
 }
 
-/// A key as the lines of a backup hold it.
+/// A key in a backup line: as text if it is valid UTF-8, and otherwise in base64.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum SavedKey {
@@ -172,7 +177,7 @@ pub(crate) fn append_line(lines: &mut Vec<u8>, line: &impl Serialize) -> io::Res
     Ok(())
 }
 
-/// Appends the line of an increment that deletes a key.
+/// Appends a line that deletes `key`. Only increments contain such lines.
 pub(crate) fn append_deletion(lines: &mut Vec<u8>, key: &Key) -> io::Result<()> {
     #[derive(Serialize)]
     struct Deletion {
@@ -238,8 +243,8 @@ pub struct SavedConfiguration {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketHeader {
     pub name: String,
-    /// The bucket's id in the cluster that made the backup, by which increments refer to it. Only
-    /// the files of a chain have it.
+    /// The bucket's id in the cluster that made the backup. Increments refer to the bucket by this
+    /// id. `None` in a backup that is not part of a chain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u32>,
     pub definition: Definition,
@@ -418,9 +423,9 @@ pub enum Line<'l> {
 pub(super) struct Position {
     pub byte_offset: u64,
     pub line_count: u64,
-    /// A fast running hash of all earlier lines. A restore's first pass reads the whole file. Later
-    /// passes read only ranges of lines, so they cannot verify the file's checksum. They verify
-    /// that the hash at the end of a range is the same as in the first pass.
+    /// A fast running hash of all earlier lines. It replaces the file's checksum when a restore
+    /// rereads only a range of lines: the hash at the end of the range must be the same as in the
+    /// first pass over the whole file.
     digest: u64,
 }
 

@@ -104,7 +104,9 @@ impl Subsystem for Backups {
 }
 
 impl Backups {
-    /// The active chain of a place and the holes in its history. `None` if it never had a chain.
+    /// Describes the backups in one storage location: the active chain (a full backup and its
+    /// increments), and the periods that cannot be restored (`holes`). Returns `None` if the
+    /// location has never had a chain.
     fn describe_chains(&self, place: BackupPlace) -> Option<Value> {
         let state = self.control.state();
         let history = state.sections.backup_histories.get(&place.destination())?;

@@ -1,8 +1,9 @@
 //! Streams a backup of everything that users and devices have stored, from any node and without
 //! interrupting service. Each key is read from a read quorum, so the backup contains every write
-//! that was acknowledged before it began. If the cluster has an app or a queue, the backup reads
-//! from a snapshot. Apps and queues move pending work between keys. A scan of the live data would
-//! miss work that moves to a key that the scan has already passed.
+//! that was acknowledged before it began.
+//!
+//! If the cluster has an app or a queue, the backup reads from a snapshot. Both move pending work
+//! between keys, and a scan of the live data would miss work that moves to an already scanned key.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -217,8 +218,8 @@ impl Backups {
             .await
     }
 
-    /// Starts an automatic backup. If it is the base of a chain, the caller must complete the
-    /// returned chain once the backup is stored.
+    /// Starts an automatic backup. If incremental backups will build on it, also returns their new
+    /// chain. The caller must complete that chain once the backup is stored.
     async fn start_automatic_backup(
         &self,
         destination: Destination,
@@ -248,10 +249,11 @@ impl Backups {
         let state = self.control.state();
         let mut names = self.configuration.current().backup_excluded_buckets.clone();
 
-        // Never omit a bucket of app objects (stateful instances of the app's classes). Such a
-        // bucket is recognized by `Kind::Strong` together with `ALARMS_INDEX`. An object may use a
-        // counter in its state to generate the keys that it writes. Restored without that state,
-        // the object would restart the counter, and overwrite its earlier values.
+        // Never omit a bucket of app objects (stateful instances of the app's classes). An object
+        // may generate keys from a counter in its state. Restored without that state, it would
+        // restart the counter and overwrite its earlier values.
+        //
+        // Such a bucket has `Kind::Strong` and the index `ALARMS_INDEX`.
         let may_be_omitted = |bucket: &Bucket| {
             !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
                 || bucket.definition.kind != Kind::Strong

@@ -35,7 +35,8 @@ impl Throttle {
         }
     }
 
-    /// While the node serves requests or stores writes, pauses for as long as the last chunk took.
+    /// While the node serves requests or stores writes, pauses for as long as the last chunk took,
+    /// but at most for `PAUSE_MAX`.
     pub async fn pause_if_busy(&self, chunk_duration: Duration) {
         if self.is_busy() {
             sleep(chunk_duration.min(PAUSE_MAX)).await;

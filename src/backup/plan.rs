@@ -13,8 +13,8 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind, PartitionBy};
 use ringfort_runtime::control::view::View;
 use ringfort_store::partition::open::DiskStore;
 
-/// The cost of saving or restoring a bucket is estimated as a weight, measured in bytes. Each row
-/// adds this fixed amount, because its overhead takes as long as processing this many bytes.
+/// The fixed part of the weight of each row (a value or a file chunk). A *weight* estimates the
+/// time to save or restore data, as the number of bytes that take equally long.
 pub(super) const ROW_WEIGHT: u64 = 500;
 /// A bucket up to this weight counts as small. It is saved in about a second.
 const SMALL_BUCKET_WEIGHT_MAX: u64 = 50_000_000;
@@ -27,7 +27,7 @@ pub(super) struct PlannedBucket {
 }
 
 impl PlannedBucket {
-    /// The bucket's header as the files of a chain hold it.
+    /// The header with the bucket's id filled in, as a chain of incremental backups stores it.
     pub fn header_with_id(&self) -> BucketHeader {
         BucketHeader {
             id: Some(self.bucket.id.0),
@@ -40,16 +40,17 @@ impl PlannedBucket {
         self.size.bytes + self.size.keys * ROW_WEIGHT
     }
 
-    /// The weight of an average value or file chunk.
+    /// The average weight of a row (a value or a file chunk), including `ROW_WEIGHT`.
     pub fn row_weight(&self) -> u64 {
         self.weight() / self.size.keys.max(1)
     }
 }
 
-/// The buckets to save, in order. Queues, buckets of app objects (the app's persistent state) and
-/// small buckets come first, because a restore needs them first. The large buckets follow,
-/// beginning with those that hold files. Files are saved early because a file is much slower to
-/// read from the backup's snapshot once a client has deleted it.
+/// Returns the buckets to save, in order. Small buckets, queues and buckets of app objects (an
+/// app's persistent state) come first, because a restore needs them first.
+///
+/// Among the large buckets, file buckets go first. This gives clients less time to delete a file,
+/// and a deleted file is much slower to read from the backup's snapshot.
 pub(super) fn select_buckets(
     view: &View,
     store: &DiskStore,

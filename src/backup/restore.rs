@@ -1,7 +1,9 @@
-//! Restores a backup into a new cluster, or one of its buckets into a running cluster. The whole
-//! file is checked before anything changes, and existing data is replaced only on request. A bucket
-//! is closed until its values are restored, which means that clients get 503 for it. The restore
-//! opens each bucket as soon as the bucket is complete.
+//! Restores a whole backup into a new cluster, or a single bucket into a running cluster. The
+//! backup file is checked completely before anything changes, and existing data is replaced only on
+//! request.
+//!
+//! While a bucket is being filled, it is normally *closed*: clients get 503 for it. A full restore
+//! opens the buckets in stages, as they are completed.
 
 mod combine;
 mod contents;
@@ -175,9 +177,9 @@ impl RestoreOptions {
             .map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
     }
 
-    /// Refuses to restore a bucket of app objects (stateful instances of the app's classes) while
-    /// the app runs. An object may use a counter to generate the keys that it writes. Restored with
-    /// an older counter, the object would overwrite newer values.
+    /// Refuses to restore a bucket of app objects (stateful instances of the app's classes) if the
+    /// app keeps running and its objects can write to other buckets. An object may generate keys
+    /// from a counter, so a restored, older counter would make it overwrite newer values.
     fn check_app_is_stopped(&self, state: &State) -> Result<(), NodeError> {
         let is_suspended = self.suspends_app || state.sections.site_app_state.is_suspended;
         let objects_bucket = self
@@ -272,9 +274,9 @@ impl Backups {
             "",
             &targets,
         ) {
-            // `OtherBackup` means that an unfinished restore began from a backup with a different
-            // start time. This backup's start time is unknown until its file is read, so `""` was
-            // passed above. That value never matches, so ignore the refusal.
+            // Ignore `OtherBackup`, which means that an unfinished restore is from a backup with
+            // another start time. This backup's start time is unknown until its file is read, and
+            // the placeholder `""` above never matches.
             Ok(_) | Err(restore::RestoreRefusal::OtherBackup(_)) => Ok(()),
             Err(refusal) => Err(refusal_error(refusal)),
         }
@@ -497,10 +499,11 @@ impl Restore {
                 .submit(caller, Command::RecordFullRestore { at_ms: now_ms })
                 .await?;
 
-            // Restore the access tokens before the values. A device then gets 503 from a closed
-            // bucket, and retries. Without its token it would get 401, and give up. But if the
-            // buckets could not be closed, the tokens would let devices read half-filled buckets.
-            // In that case, `restore_definitions` restores them after the values.
+            // Restore the access tokens before the values, so that a device gets 503 and retries,
+            // instead of getting 401 and giving up.
+            //
+            // If the buckets could not be closed, the tokens would let devices read half-filled
+            // buckets, so `restore_definitions` restores the tokens after the values.
             if lock.has_closed_buckets() {
                 backups.restore_access(caller, contents, report).await?;
             }

@@ -73,19 +73,21 @@ impl SpaceBudget {
     }
 }
 
-/// The space for a new backup in a schedule's directory. All calls block.
+/// The space for a new backup in a schedule's directory. The methods that measure or free space do
+/// blocking I/O.
 #[derive(Clone)]
 pub(super) enum DestinationSpace {
-    /// A directory that an admin has configured. The admin has also chosen how many backups to
-    /// retain (`backup_keep`), so no full backup is deleted to make room. Increments are, the
-    /// oldest first.
+    /// A directory that an admin has configured. Only incremental backups are deleted to make room,
+    /// the oldest first. Full backups stay, because the admin has chosen how many to retain
+    /// (`backup_keep`).
     Configured(SpaceBudget, OwnIncrements),
     /// The default backup directory, inside the data directory. It is used if no other destination
     /// is configured. Old backups there are deleted to make room.
     Default(DefaultDir),
 }
 
-/// The folders of this machine's increments in a configured directory.
+/// This machine's increments (incremental backups) in a configured directory. Each folder holds the
+/// increments that build on one full backup, their *base*.
 #[derive(Clone)]
 pub(super) struct OwnIncrements {
     dir: PathBuf,
@@ -143,7 +145,8 @@ impl Backups {
 }
 
 impl DestinationSpace {
-    /// Keeps a folder of increments, and its base, from being deleted to make room.
+    /// Prevents the deletion of this folder of increments, and of the full backup that they build
+    /// on, when room is made.
     pub fn sparing(mut self, folder: PathBuf) -> Self {
         match &mut self {
             Self::Configured(_, increments) => increments.spared_folder = Some(folder),

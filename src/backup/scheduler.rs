@@ -1,5 +1,5 @@
-//! Schedules the automatic full backups. Each destination has a [`BaseWriter`], which decides when a
-//! backup is due and stores it. The scheduler runs the writer, retries after a failure, cancels a
+//! Schedules the automatic full backups. Each destination has a [`BaseWriter`], which decides when
+//! a backup is due and stores it. The scheduler runs the writer, retries after a failure, cancels a
 //! backup whose settings have changed, and tracks failures for the alarm.
 
 use std::sync::Arc;
@@ -62,7 +62,8 @@ pub trait BaseWriter: Send + Sync + 'static {
     /// Deletes what a failed or cancelled attempt has left at the destination.
     fn clean_up(&self, state: &mut Self::State) -> impl Future<Output = ()> + Send;
 
-    /// Whether the destination has caused this error. It is then reported at once.
+    /// Whether the destination has caused this error. Such an error is reported on the first failed
+    /// attempt, and other errors only from the second.
     fn is_destination_error(schedule: &Schedule<Self::Location>, error: &NodeError) -> bool;
 
     fn retry_delay(schedule: &Schedule<Self::Location>, failure: &Failure) -> Duration;

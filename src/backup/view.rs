@@ -51,7 +51,7 @@ pub struct MachineBackups {
     pub next: Option<String>,
     /// Why the machine's scheduled backups fail or are overdue.
     pub failure: Option<String>,
-    /// The backups that the machine created, the newest first.
+    /// The backups that the machine created, the newest first. At most 100 are listed.
     pub backups: Vec<BackupFile>,
     /// The backups and restores in progress on the machine.
     #[serde(default)]

@@ -52,8 +52,8 @@ pub fn decompressing_reader<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Re
 }
 
 /// Returns a reader that removes up to [`GZIP_LAYERS_MAX`] layers of gzip, and passes any other
-/// content through. This call and later reads fail if the gzip data is truncated (`UnexpectedEof`)
-/// or damaged.
+/// content through. This call and later reads fail if the gzip data is truncated (`UnexpectedEof`),
+/// is damaged, or exceeds the expansion limit.
 pub fn gunzip_reader<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     strip_gzip_layers(reader, None)
 }

@@ -1,6 +1,6 @@
 //! Reads files whose paths an operator supplies: certificates, keys, tokens and the configuration.
 //! Only regular files of bounded size are accepted. Symbolic links and files in `/proc` or `/sys`
-//! are refused. So is a secret that other users could read or replace.
+//! are refused. So is a file whose permissions are too open: see `Privacy`.
 
 use std::fs::File;
 use std::io;
@@ -151,9 +151,9 @@ struct FileAccess {
 }
 
 impl FileAccess {
-    /// Whether the file's group is root's group, or its ID equals the owner's user ID. `useradd`
-    /// gives each user such a group, with no other member. Group write access is then harmless, and
-    /// is common because of umask 002.
+    /// Whether the file's group is root's group or the owner's private group. `useradd` creates a
+    /// private group for each user, with the user's ID and no other member. Write access for such a
+    /// group is harmless, and common because of umask 002.
     fn group_is_private(&self) -> bool {
         self.group == 0 || self.group == self.owner
     }

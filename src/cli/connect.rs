@@ -1,10 +1,12 @@
-//! Chooses the node that a command connects to, and the token that the command sends. The first
-//! available source is used:
+//! Chooses the node that a command connects to. The first available source is used:
 //!
-//! 1. the options `--url` and `--token-file`;
-//! 2. the environment variables `RINGFORT_URL` and `RINGFORT_TOKEN`;
+//! 1. the option `--url`;
+//! 2. the environment variable `RINGFORT_URL`;
 //! 3. the file `./ringfort-dev/dev.json`, which `ringfort dev` writes;
 //! 4. the control socket (a Unix socket) of a node on this machine.
+//!
+//! The token comes from `--token-file`. Without that option, sources 1 and 2 use `RINGFORT_TOKEN`,
+//! source 3 uses the token in `dev.json`, and source 4 uses no token.
 //!
 //! For HTTPS, the CA certificate comes from `--ca`, from `RINGFORT_CA`, or from a node on this
 //! machine.

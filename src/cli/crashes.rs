@@ -32,7 +32,7 @@ pub enum CrashesCommand {
 /// `ringfort crashes ls`.
 #[derive(Args, Debug, Default)]
 pub struct ListArguments {
-    /// Only reports of this kind: panic, signal, oom, watchdog, exit or power
+    /// Only reports of this kind: panic, signal, oom, watchdog, exit, power or app
     #[arg(long)]
     kind: Option<String>,
     /// Only reports of this machine, by number or name

@@ -135,7 +135,8 @@ const NODES_MAX: u8 = 9;
 /// Runs `ringfort dev` until it is stopped.
 ///
 /// # Errors
-/// Fails if a node does not start, or if no row of a file can be imported.
+/// Fails, for example, if a port is in use, a node does not start, or no row of a file can be
+/// imported. Also fails if the node of a single-node cluster exits.
 pub async fn dev(arguments: &DevArguments, global: &GlobalOptions) -> CommandResult {
     let dir = &arguments.data;
     let io_failure = |error: io::Error| Failure::io(dir.display(), &error);
@@ -392,9 +393,9 @@ async fn start_all(
     Ok(())
 }
 
-/// Renames the previous run's `dev.json`, and returns the tokens in it. Scripts take `dev.json` as
-/// the sign that the cluster is ready, so the old file must go. Renaming it preserves the tokens in
-/// case this start fails before it writes the new `dev.json`.
+/// Renames the previous run's `dev.json`, and returns the tokens in it. If the file kept its name,
+/// scripts would assume that the cluster is ready. If it were deleted, a failed start would lose
+/// the tokens.
 fn take_previous_tokens(dir: &Path) -> io::Result<Option<PreviousTokens>> {
     match std::fs::rename(dir.join(DEV_JSON_FILE), dir.join(PREVIOUS_JSON_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -185,8 +185,8 @@ pub async fn install(options: &InstallArguments, global_options: &GlobalOptions)
         output::note("starting Ringfort ...");
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
             let service_log = service_log_tail();
-            // The node deletes the join token after it joins, and also when it abandons a failed
-            // join. An unchanged join time means that it is still in its old cluster.
+            // If the node has deleted the join token, it has either joined or abandoned the join.
+            // In the second case its join time is unchanged, and it is still in its old cluster.
             let join_token_was_deleted =
                 options.join.is_some() && !data_dir.join(config::JOIN_TOKEN_FILE).exists();
             if join_token_was_deleted && data::cluster_join_time(data_dir) == previous_join_time {

@@ -18,10 +18,10 @@ pub struct ListArguments {
     /// Only keys with this prefix
     #[arg(long, default_value = "")]
     prefix: String,
-    /// Start at this key (inclusive)
+    /// Start at this key, or with `kv find` at this indexed value (inclusive)
     #[arg(long, allow_negative_numbers = true)]
     from: Option<String>,
-    /// Stop before this key (exclusive)
+    /// Stop before this key, or with `kv find` before this indexed value
     #[arg(long, allow_negative_numbers = true)]
     before: Option<String>,
     /// List in descending order

@@ -196,9 +196,11 @@ impl LoadArguments {
 /// Runs `ringfort load`.
 ///
 /// # Errors
-/// Fails if the node cannot be reached before the run. After the run, the exit status is 3 if more
-/// than one request in a thousand failed or was never sent, and 4 for a smaller, nonzero share. If
-/// all requests succeeded, it is 3 if a `--waiting` device was never served.
+/// Fails if an option is out of range or the run cannot be set up. After the run, the exit status
+/// is:
+/// - 3 if more than one request in a thousand failed or was never sent
+/// - 4 if that share is smaller, but not zero
+/// - 3 if all requests succeeded, but a `--waiting` device was never served
 pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> CommandResult {
     arguments.check_limits(client.target())?;
     let schedule_options = arguments.schedule_options()?;

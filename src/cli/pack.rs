@@ -29,8 +29,8 @@ const ESBUILD_OPTIONS: [&str; 10] = [
     "--format=esm",
     "--target=es2023",
     "--conditions=worker,module",
-    // Leave non-ASCII characters unescaped. Ringfort redacts diagnostic reports by searching the
-    // bundled code for the app's string literals, and would miss an escaped literal.
+    // Leave non-ASCII characters unescaped. Diagnostic reports redact every string that does not
+    // occur as a literal in the bundled code, so an escaped literal would be redacted.
     "--charset=utf8",
     "--sourcemap=inline",
     // Omit the app's source code from the source map.

@@ -1,6 +1,6 @@
-//! `ringfort register` inspects and repairs registers: buckets of named locks. The help texts call
-//! a lock an "id", after its name. One client program at a time holds a lock, and only the holder
-//! may save application state under it.
+//! `ringfort register` inspects and repairs registers: buckets of named locks. The help texts and
+//! the code call a lock an "id". One client program at a time holds a lock, and only the holder may
+//! save application state under it.
 //!
 //! If a former holder tries to save state, the lock's current state stays unchanged. The submitted
 //! data is stored separately as a "refused state", which an operator can restore or discard.

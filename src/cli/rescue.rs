@@ -36,8 +36,8 @@ pub struct RescueArguments {
 /// Runs `ringfort rescue`.
 ///
 /// # Errors
-/// The exit status is 66 if the data directory holds no node. It is 69 if `--again` is given while
-/// no rescue process is running to restart the node. Other errors have their own statuses.
+/// The exit status is 66 if the data directory holds no node, and 69 if `--again` is given while
+/// neither the node nor its rescue process is running. Other errors have their own statuses.
 pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> CommandResult {
     let config = arguments.place.load_config()?;
     let report_json = fetch_report(&config).await?;

@@ -127,9 +127,9 @@ impl Membership {
     /// Sends this node's addresses directly to all members, if its announcement is not committed
     /// yet.
     ///
-    /// If this node and the Raft leader both have new addresses, neither can reach the other, so
-    /// the announcement cannot commit. A member whose address is unchanged can then tell each of
-    /// them the other's address.
+    /// This is needed when this node and the Raft leader both have new addresses: neither can reach
+    /// the other, so the announcement cannot commit. A member that both can still reach tells each
+    /// of them the other's new address.
     fn broadcast_addresses(&self, declaration: &NodeDeclaration) {
         let is_pending = self
             .pending_changes(declaration)

@@ -13,8 +13,8 @@
 //! Invariants:
 //! - An unverified node is not [serving](Cluster::is_serving). It does not acknowledge writes,
 //!   create versions of keys, answer reads, vote or report journal positions.
-//! - Even an unverified node answers a peer that requests its last seen positions. Nodes that start
-//!   together therefore do not wait for each other.
+//! - Even an unverified node tells a peer which positions it last saw from that peer. Nodes that
+//!   start together therefore do not wait for each other.
 //! - A loss is recorded on disk until the refill ends, so a killed node resumes the refill.
 //! - A refill takes these steps in order:
 //!   1. The node durably clears its record of which partitions it has already copied.
@@ -257,9 +257,9 @@ impl Durability {
         )
     }
 
-    /// Handles a notice of possibly lost writes from a peer that was unreachable during the startup
-    /// check. If `last_seen`, the peer's record of this node's positions, shows a gap in a journal,
-    /// that journal's check is reopened.
+    /// Handles a peer's notice that this node may have lost writes. It comes from a peer that was
+    /// unreachable during the startup check. `last_seen` is the peer's record of this node's
+    /// positions. If it shows a gap in a journal, that journal's check is reopened.
     pub fn handle_loss_notice(&self, peer: NodeId, last_seen: RecordedPositions) {
         let at_start = *self.start_positions.lock();
         let (data_journal, control_journal) = self

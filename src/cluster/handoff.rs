@@ -6,6 +6,8 @@
 //! - Report progress to the Raft group, which replicates the layout as part of the control state.
 //! - Drop the partitions that this node loses.
 //! - Deliver hints: send other owners the writes that they missed.
+//!
+//! A node that has lost data uses the same pulls to copy it back. This is called a *refill*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -125,7 +127,7 @@ pub struct HandoffDriver {
     /// differences. Any finished pull counts, even one that was never reported to the Raft group.
     held_partitions: BTreeSet<PartitionId>,
     /// `(Raft log index, is refilling, merged partitions)` at the last `update_pulls`, if that call
-    /// found nothing to pull. To refill is to copy lost data back from other owners.
+    /// found nothing to pull.
     last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     limiter: Arc<PullLimiter>,
     /// The task that drops unowned keys before a refill.
@@ -139,12 +141,13 @@ pub struct HandoffDriver {
     /// A change of either value triggers another drop. The version alone would not suffice: a
     /// report from an unsynced owner can make more data droppable without changing the version.
     last_drop_inputs: Option<(u64, usize)>,
-    /// The task that drops unowned partitions. On success it returns the next `last_drop_inputs`.
-    /// These are the values from its start, so that a change while it runs triggers another drop.
+    /// The task that drops unowned partitions. On success it returns the new `last_drop_inputs`.
+    /// They are captured when the task starts, so that a change while it runs triggers another
+    /// drop.
     drop_task: Option<JoinHandle<Option<(u64, usize)>>>,
-    /// The layout version under which this node last renewed its actor, its writer id in version
-    /// vectors. `drop_moved_keys` needs only one renewal per version, because the node writes to
-    /// none of the dropped keys while that version is in force.
+    /// The layout version in which `drop_moved_keys` last renewed this node's actor (its writer id
+    /// in version vectors). One renewal per layout version is enough, because the node does not
+    /// write to the dropped keys until the layout changes.
     actor_renewal_version: Arc<Mutex<Option<u64>>>,
 }
 
@@ -588,9 +591,9 @@ async fn record_adopted_layout(handoff: &Handoff, view: &View) -> Result<(), Nod
 /// Drops the keys that this node no longer owns. Returns early if the layout version changes; a
 /// later tick starts over.
 ///
-/// Before the first removal in each layout version, the node renews its actor, its writer id in
-/// version vectors. An actor may write to a key only if it knows all of its earlier writes to that
-/// key. Removing the key erases that history, so the old actor must not write again.
+/// Before the first removal in each layout version, the node switches to a new actor (its writer id
+/// in version vectors). If the old actor wrote a dropped key again, the write would supersede that
+/// actor's earlier versions on other nodes without having read them.
 async fn drop_moved_keys(
     handoff: &Arc<Handoff>,
     view: &Arc<View>,

@@ -141,8 +141,8 @@ impl PeerExits {
                 reported_exit_ms: Some(_),
                 ..
             }) => None,
-            // The node's supervisor process sent an exit notice, but could not write a crash report
-            // to disk. So the disk is the likely cause.
+            // The node sent an exit notice, but found no crash report on its disk at its next
+            // start. It probably could not write the report, so blame the disk.
             Some(exit) if cause == CrashCause::Unrecorded => {
                 Some((exit.description, CrashCause::Disk))
             }
@@ -161,9 +161,9 @@ impl PeerExits {
         }
     }
 
-    /// Returns the stored record of the exit that `report` describes: a record that is newer than
-    /// `report.since_ms`, the start time of the process that exited. Only a report about a process
-    /// that left no record of its own exit has that field, so other reports match nothing.
+    /// Returns the node's stored exit record, if it is about the same process as `report`. That is
+    /// the case if the record is newer than the process's start time, `report.since_ms`. Returns
+    /// `None` if the report has no start time.
     fn recorded_exit_for(&self, report: &Report) -> Option<PeerExit> {
         let run_start_ms = report.since_ms?;
         let run_age_ms = report.id.created_ms().saturating_sub(run_start_ms);

@@ -75,7 +75,8 @@ pub struct MemberView {
     pub link: PeerLink,
     pub release: String,
     /// When the observer noticed the current `state`. Nodes do not report their uptime, so this is
-    /// never earlier than the observer's own start.
+    /// usually no earlier than the observer's own start. If the observer has no status for the node
+    /// yet, this is when the node was admitted.
     #[schemars(transform = schema::time)]
     pub since: String,
     /// Why the node is in this `state`.
@@ -232,7 +233,8 @@ impl Membership {
         gossiper.run(gossip).await;
     }
 
-    /// Records a duplicate node. Returns false if it is already known.
+    /// Records a duplicate node. Returns false if a duplicate with the same node id was already
+    /// seen within `DUPLICATE_ALARM_DURATION`.
     pub fn record_duplicate_node(&self, duplicate: DuplicateNode) -> bool {
         let node = match &duplicate {
             DuplicateNode::RefusedLocally { node, .. } => *node,

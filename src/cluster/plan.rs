@@ -408,7 +408,8 @@ impl Ring {
     }
 
     /// Replaces a node with a node that owns no partitions yet. Refuses if too few live voters
-    /// would remain, or if the old node may return and `gone_for_good` is not set.
+    /// would remain. Unless `gone_for_good` is set, also refuses if the old node is down but likely
+    /// to return soon.
     pub async fn replace(
         &self,
         caller: &Caller,
@@ -429,9 +430,9 @@ impl Ring {
         .await
     }
 
-    /// Checks that enough live voters would remain, and submits the departure. Repeats the check if
-    /// another departure was submitted meanwhile. Two departures can each be safe alone, and still
-    /// leave too few voters together.
+    /// Checks that enough live voters would remain, and submits the departure. Starts over if
+    /// another departure commits first, because two departures that are each safe may together
+    /// leave too few voters.
     async fn depart(
         &self,
         caller: &Caller,
@@ -565,8 +566,8 @@ fn removed_owners(state: &State) -> Vec<NodeId> {
 /// Counts the partitions whose recovery needs `node`: another owner has lost its data, and cannot
 /// get all of it back without `node`.
 ///
-/// `Ring::remove` checks this count, because the Raft state machine must reach the same result on
-/// all releases. If the check were made there, older releases would apply a removal that newer ones
+/// This check runs in `Ring::remove`, not in the Raft state machine, which must reach the same
+/// result on all releases. If it ran there, older releases would apply a removal that newer ones
 /// refuse.
 fn count_recoveries_needing(state: &State, node: NodeId) -> usize {
     let bucket_quorums = state.all_bucket_quorums();

@@ -174,9 +174,11 @@ impl Repair {
         })
     }
 
-    /// Waits until the storage index and its Merkle trees include all durable writes, so that the
-    /// trees of two healthy owners differ only by writes in flight. Returns `None` after a short
-    /// timeout, which lets this node respond before a requesting peer times out.
+    /// Waits until the storage index and its Merkle trees include all durable writes. The trees of
+    /// two healthy owners then differ only by writes in flight.
+    ///
+    /// Returns `None` if the wait times out. The timeout is short, so that this node can respond
+    /// before a requesting peer gives up.
     async fn wait_for_index(&self) -> Option<()> {
         let durable_sequence = self.store.journal().durable_sequence();
         if self.store.index_progress().applied_sequence() >= durable_sequence {
@@ -224,8 +226,9 @@ pub struct RepairRounds {
 }
 
 impl RepairRounds {
-    /// Exchanges Merkle roots with all peers that share partitions with this node, and starts a
-    /// comparison for each partition whose roots differ.
+    /// Requests the Merkle roots of the responsive peers that share partitions with this node.
+    /// Where the roots differ, `comparison_ledger` decides whether this node starts a comparison
+    /// now.
     async fn run_round(&mut self, repair: &Arc<Repair>) {
         self.comparisons
             .retain(|comparison| !comparison.is_finished());

@@ -1,6 +1,6 @@
-//! Restarts one machine on request, if the cluster can serve requests without it. A machine runs a
-//! launcher process and a worker process, which runs the node. Only the worker is replaced. The
-//! launcher keeps the listening sockets open meanwhile, as it does during an upgrade.
+//! Restarts one machine of the cluster on request. A machine runs a launcher process and a worker
+//! process, which runs the node. Only the worker is replaced. The launcher keeps the listening
+//! sockets open meanwhile, as it does during an upgrade.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -57,9 +57,12 @@ impl Restarts {
         }
     }
 
-    /// Restarts `node`. Returns once that node has begun to stop. Refuses if client requests would
-    /// fail without the node, if an upgrade is in progress, or if the machine would not start
-    /// again.
+    /// Restarts `node`, and returns once it has begun to stop. Refuses in these cases:
+    ///
+    /// - An upgrade or another restart is in progress.
+    /// - Client requests would fail without `node`, because other nodes are down or still lack
+    ///   data.
+    /// - The machine's configuration would keep it from starting again.
     pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
@@ -255,7 +258,8 @@ impl Restarts {
         Ok(())
     }
 
-    /// Delays a stopping Raft leader until all peers know its last commit.
+    /// Delays a stopping Raft leader until all serving peers know its last commit, but at most for
+    /// `PEER_CATCH_UP_TIMEOUT`.
     ///
     /// Without the delay, some peers could lag behind in the Raft log until a new leader is
     /// elected. A node responds to a request only after it has caught up with the sender's log

@@ -103,7 +103,7 @@ impl Ring {
         }
     }
 
-    /// The name and the replica count `n` of the bucket with the fewest replicas.
+    /// The name and the replica count `n` of the user bucket with the fewest replicas.
     pub fn bucket_with_fewest_copies(&self) -> Option<(String, u8)> {
         let state = self.control.state();
         let (name, bucket) = state
@@ -112,9 +112,11 @@ impl Ring {
         Some((name.clone(), bucket.definition.n))
     }
 
-    /// Whether a member has lost replicas to disk damage or missing files. Disk damage counts only
-    /// while both `ScrubFailed` and `CorruptRecord` are raised. One of them alone proves nothing,
-    /// because each can stay raised after the data is repaired.
+    /// Whether a member has lost replicas to disk damage or missing files. Always false if the
+    /// member is the only owner of some partition.
+    ///
+    /// Disk damage counts only while both `ScrubFailed` and `CorruptRecord` are raised, because
+    /// either alarm alone can outlast the repair.
     fn is_damaged(&self, state: &State, node: NodeId) -> bool {
         let has_alarm = |code| self.cluster.has_alarm(node, code);
         state.layout.has_co_owners(node)

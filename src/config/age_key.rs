@@ -102,8 +102,8 @@ pub fn decrypt<R: Read>(
 }
 
 /// Derives the public keys from the private keys in a file that `age-keygen` wrote. If the file has
-/// both X25519 and post-quantum keys, only the post-quantum keys are returned. `age` cannot encrypt
-/// to both kinds at once.
+/// both X25519 and post-quantum keys, returns only the post-quantum ones, because `age` cannot
+/// encrypt to both kinds at once.
 pub fn public_keys(key_file_bytes: &[u8]) -> Vec<String> {
     let text = ringfort_base::text::decode_key_file(key_file_bytes);
     let to_post_quantum_public =

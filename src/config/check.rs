@@ -380,8 +380,8 @@ pub(super) fn check_bucket_names(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_backup_interval(value: &str) -> Result<(), ValueError> {
-    // Require at least ten minutes. Each machine checks only once a minute whether it is its turn
-    // to create a backup. That check is too infrequent for a shorter interval.
+    // Require at least ten minutes, because each machine checks only once a minute whether it
+    // should create a backup.
     let is_valid = units::parse_duration_ms(value)? >= 600_000;
     is_valid.then_some(()).ok_or(ValueError::BackupInterval)
 }

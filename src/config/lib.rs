@@ -524,8 +524,9 @@ impl Config {
         let interval =
             Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
 
-        // `backup_keep` is a count or a time span. A count of N spans N - 1 intervals, less half an
-        // interval to allow for backups that begin late.
+        // `backup_keep` is a count or a time span. A count of N also sets a span, of N - 1
+        // intervals. Half an interval is subtracted, so that a backup that begins late does not
+        // cause an extra backup to be retained.
         let keep = self.value("backup_keep");
         let (retention_count, retention_span) = match keep.parse::<usize>() {
             Ok(count) => {
@@ -550,7 +551,7 @@ impl Config {
         })
     }
 
-    /// The time between two increments of a backup. `None` if increments are off.
+    /// The time between incremental backups. `None` if they are off.
     pub fn backup_increment_interval(&self) -> Option<Duration> {
         let interval_ms = units::parse_duration_ms(self.value("backup_increments")).ok()?;
         Some(Duration::from_millis(interval_ms))

@@ -69,9 +69,8 @@ struct AppPage {
     notice: Option<(&'static str, String)>,
     /// The lasting changes (not brief spikes) in the metrics that concern the app.
     lasting_changes: Vec<LastingChange>,
-    /// A bucket that could lose data if the app starts now. Set if this cluster was restored from a
-    /// backup and replicates the bucket to a second cluster, where the restored app could overwrite
-    /// newer values.
+    /// A bucket that is replicated to a second cluster, where starting the app could overwrite
+    /// newer values. This risk arises when this cluster was restored from a backup.
     endangered_bucket: Option<String>,
     charts: Charts,
     /// The calls to each function that the app exports.

@@ -124,9 +124,11 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
         .any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
 }
 
-/// Returns the media type of a file, or `None` if it must not be served under this name, such as a
-/// file for developers. The precompressed copies of large files (`.gz`, created with `gzip -9n`)
-/// are served only under the original file's name.
+/// Returns the media type for a file name, or `None` if that name must not be served. This hides
+/// the files for developers, and the `.gz` files.
+///
+/// A `.gz` file is a precompressed copy (`gzip -9n`) of a large file. It is served under that
+/// file's name.
 fn media_type(name: &str) -> Option<&'static str> {
     match name.rsplit('.').next() {
         Some("css") => Some("text/css; charset=utf-8"),

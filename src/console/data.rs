@@ -128,8 +128,8 @@ pub fn key_from_query(query: &Query) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| NodeError::from(error).into())
 }
 
-/// Converts an error to an HTTP error, using `conflict_message` if a conditional write failed. The
-/// default message mentions a condition that the console added without the user's knowledge.
+/// Converts an error to an HTTP error. A failed conditional write gets `conflict_message`, because
+/// the default message would mention a condition that the console added and the user never saw.
 pub fn explain_conflict(error: NodeError, conflict_message: &str) -> Problem {
     if !is_conflict(&error) {
         return error.into();

@@ -513,13 +513,12 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
     ))
 }
 
-/// Returns the base version for a conditional change. This is `seen_version`, the version that the
-/// form was rendered with, unless a newer version has been staged since. In that case it is 0,
-/// which means "the document must not exist" and so forces a conflict.
+/// Returns the base version for a conditional change. This is normally `seen_version`, the version
+/// that the form was rendered with.
 ///
-/// Without the forced conflict, the change could succeed, because the current version remains a
-/// valid base after another is staged. The staged version would later replace the user's change
-/// without warning.
+/// If a newer version has been staged since, returns 0 ("the document must not exist") to force a
+/// conflict. Without this, the change could succeed, because the current version is still a valid
+/// base. The staged version would later replace the user's change without warning.
 fn effective_base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
     let state = node.control.state();
     let now_ms = node.cluster.earliest_time_ms();
@@ -545,9 +544,9 @@ pub async fn change(
 ) -> HandlerResult {
     let name = name_of(&uri)?;
 
-    // The rule form must skip `with_conflict_check`. The middleware has already made this form's
-    // write conditional on the state that it checked the form against. Replacing that state with a
-    // newer one would hide any change made in between.
+    // Handle the rule form before `with_conflict_check`. The middleware has already checked this
+    // form against a control state, and made the write conditional on that state.
+    // `with_conflict_check` would substitute a newer state, and so hide any change made in between.
     if name == routes::DOCUMENT_NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &context, &form)).await;
     }

@@ -27,8 +27,9 @@ pub const LINK_PATH: &str = "/sign-in/link/{code}";
 /// The route that forwards a signed-in user to the hosted app's web pages.
 pub const CONTINUE_TO_APP_PATH: &str = web::sign_in::CONSOLE_SIGN_IN_PATH;
 
-/// A page that is sent with a `Refresh` header, which makes the browser open `next`. It is used
-/// where an HTTP redirect would not work.
+/// A page that forwards the browser to `next` with a `Refresh` header. An HTTP redirect would not
+/// work: the browser would omit the `SameSite=Strict` session cookie after a navigation from
+/// another site, and would block a form's redirect to another port.
 #[derive(Template)]
 #[template(path = "signed_on.html")]
 struct ForwardPage<'n> {
@@ -181,9 +182,9 @@ pub async fn open_link(
     })
 }
 
-/// Whether a person opened the link from the address bar, a local program or the console itself,
-/// and not from another site. Browsers report the origin of a navigation in `Sec-Fetch-Site`. A
-/// request without that header counts as direct only if it comes from this machine.
+/// Whether this is a `GET` that a person started from the address bar, a local program or the
+/// console itself. Browsers report that in `Sec-Fetch-Site`. Without the header, the request must
+/// come from this machine.
 fn is_opened_directly(request: &Request) -> bool {
     let fetch_site = request
         .headers()

@@ -32,8 +32,9 @@ mod rows;
 use histogram::Histogram;
 use rows::{RepeatGroup, RepeatMode};
 
-/// The budget of lines to read for one page, which is small because a live page repeats its search
-/// at every update. It is divided among the machines, but each gets at least `LOG_ROWS_MAX`.
+/// The budget of lines to read for one page. It is small because a live page repeats its search at
+/// every update. Each machine gets an equal share, clamped to between `LOG_ROWS_MAX` and
+/// `LOG_PAGE_LINES_MAX`.
 const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
 
 /// The maximum number of machine names shown in a row that combines repeated lines.

@@ -45,8 +45,8 @@ pub const DETAIL_PATH: &str = "/sinks/{name}";
 pub const ACTION_PATH: &str = "/sinks/{name}/{action}";
 
 const EVENTS_PER_PAGE: usize = 20;
-/// The maximum number of buckets that get a checkbox in the form. The limit keeps the page small.
-/// The user can type the names of other buckets.
+/// The maximum number of buckets that get a checkbox in the form, in addition to the sink's current
+/// buckets. The limit keeps the page small. The user can type the names of other buckets.
 const BUCKETS_OFFERED_MAX: usize = 100;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[

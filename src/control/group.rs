@@ -70,16 +70,16 @@ const LOG_ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 64;
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further commands are rejected with HTTP 503.
 const PENDING_PROPOSALS_MAX: usize = 256;
-/// openraft's leader lease: how long a voter refuses votes after a message from the leader. It is
-/// shorter than `CONTROL_LEASE`, during which pre-votes are refused, so that a voter that grants a
-/// pre-vote can also grant the vote.
+/// openraft's leader lease: how long a voter refuses votes after a message from the leader.
+/// Pre-votes are refused for longer (`CONTROL_LEASE`), so a voter that grants a pre-vote can also
+/// grant the vote.
 const OPENRAFT_LEASE: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, including the voter's disk sync. openraft requires this
 /// timeout to be shorter than `OPENRAFT_LEASE`.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(590);
-/// The longest that a wait for this node to catch up may last while large entries are still
-/// arriving. At the lowest supported throughput, the largest command takes about half this time to
-/// arrive.
+/// While large entries are still arriving, a wait for this node to catch up is extended to at most
+/// this duration. At the lowest supported throughput, the largest command takes about half this
+/// time to arrive.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The timeout for a snapshot chunk. For the last chunk, it includes installing the snapshot.
 const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -408,8 +408,9 @@ impl Group {
         Ok(*status)
     }
 
-    /// Whether a wait for this node to catch up should continue past its timeout. That is the case
-    /// while large entries are still arriving. `started_at` is when the wait began.
+    /// Whether a wait for this node to catch up should continue past its timeout. True while this
+    /// node is not the leader and large entries are still arriving, until `CATCH_UP_WAIT_MAX` after
+    /// `started_at`, the start of the wait.
     pub fn should_extend_wait(&self, started_at: Instant) -> bool {
         self.0.should_extend_wait(started_at)
     }

@@ -101,11 +101,11 @@ impl RaftClient {
         self.state_view.borrow().state.generation
     }
 
-    /// Sends a request and waits for its response. A large request is sent in fragments, and the
-    /// timeout starts after the last fragment.
+    /// Sends a request and waits for its response. A large request is sent in fragments if the peer
+    /// supports them. The timeout then starts after the last fragment.
     ///
-    /// Fails with `NoResponse` if the response is invalid. It also fails that way if the peer has
-    /// an older generation, except for the responses that replication needs.
+    /// An invalid response is reported as `NoResponse`. So is a response from a peer with an older
+    /// generation, unless it is a replication response.
     pub async fn send(
         &self,
         to: NodeId,

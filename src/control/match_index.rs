@@ -38,9 +38,9 @@ struct MatchTable {
 struct SnapshotProgress {
     /// The index of the snapshot's last entry plus one, or 0 if there is no snapshot.
     end_index: u64,
-    /// Whether a leader has begun to send a snapshot since this process started. If so, a purge of
-    /// old log entries must wait until the snapshot on disk covers them. openraft may request the
-    /// purge before it has installed the snapshot.
+    /// Whether a leader has begun to send a snapshot since this process started. openraft may
+    /// request a log purge before it has installed that snapshot. So once this is set, a purge
+    /// waits until the snapshot on disk covers the purged entries.
     has_begun_receiving: bool,
     /// Whether a received snapshot could not be installed.
     has_install_failed: bool,

@@ -290,9 +290,9 @@ pub fn recover(
     let mut state = files.state();
     let random_id = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
 
-    // The state divides the log into branches, each with a random id. Start a new branch after this
-    // node's last entry. A node with further entries, which the new group discards, then sees a
-    // different id there and detects that its log has diverged.
+    // The state's history labels each range of the log with a random branch id. Start a new branch
+    // after this node's last entry. Another node may hold later entries of the old log. Their
+    // branch id then differs, so that node detects that its log has diverged.
     state.add_to_history(index_after(files.last_entry()), Some(random_id));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {

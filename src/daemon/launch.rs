@@ -2,8 +2,8 @@
 //! chooses which release to run: this program (`ProgramChoice::Installed`), or a release that an
 //! upgrade has stored.
 //!
-//! A release runs as a worker process, and a supervisor that restarts the worker after a crash. To
-//! start its own release, the launcher acts as the supervisor. To start any other release, it
+//! A release runs as two processes: a worker, and a supervisor that restarts the worker after a
+//! crash. For its own release, the launcher acts as the supervisor. For any other release, it
 //! spawns that release's supervisor as a child process.
 //!
 //! A new release starts on probation: it must pass a series of health checks. The launcher runs
@@ -327,8 +327,9 @@ impl Launcher {
             .args(&self.arguments)
             .envs(self.handover_env_vars())
             .env(LAUNCHER_RELEASE_VAR, release::own());
-        // Remove `WATCHDOG_PID`. If it named the launcher, the new supervisor would send no
-        // keep-alives to systemd's watchdog, and the launcher sends them only during the probation.
+        // The launcher sends keep-alives to systemd's watchdog only during the probation, so the
+        // new supervisor must send them. It would not if `WATCHDOG_PID` named the launcher, so
+        // remove that variable.
         command
             .env(LAUNCHER_PID_ENV, std::process::id().to_string())
             .env_remove("WATCHDOG_PID");

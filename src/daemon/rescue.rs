@@ -139,8 +139,8 @@ async fn serve(config: &Config, logs: &Logs, handover_text: &str) -> Result<Exit
     Ok(exit)
 }
 
-/// Binds the same addresses as the worker process would. If that fails, binds only the control
-/// socket (the local Unix socket).
+/// Binds the worker's addresses, but skips the TLS addresses if there is no usable certificate. If
+/// binding fails, binds only the control socket (the local Unix socket).
 async fn bind(config: &Config) -> Result<Listeners, Failure> {
     let cert_files = config
         .tls_files()

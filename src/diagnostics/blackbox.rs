@@ -1,8 +1,8 @@
 //! Replicates a node's logs to other machines, so that the logs survive the loss of the node. There
 //! are three logs: the main log, the timeline (cluster events) and the metrics log (`figures`).
 //!
-//! Each node sends its new log lines to two other nodes, its holders (see `holders`). After an
-//! interruption, sending resumes after the last line that the holder has.
+//! Each node sends its new log lines to up to two other nodes, its holders (see `holders`). After
+//! an interruption, sending resumes after the last line that the holder has.
 //!
 //! A holder stores each copy under `blackbox/peers/NODE/LOG`. The directory `NODE`, with all copies
 //! of that node's logs, is called the node's black box, or box.

@@ -525,9 +525,9 @@ impl Bundles {
         Ok(json!({ "machines": machines.collect::<Vec<_>>() }))
     }
 
-    /// Collects the end of the merged log of all machines. Stops after `count_max` lines, or
-    /// earlier at a size or time limit. It reads whole pages, so the last page may exceed these
-    /// limits.
+    /// Collects the newest lines of the merged log of all machines. Stops at `count_max` lines, a
+    /// size limit or a time limit. The limits are checked between pages, so the result may exceed
+    /// them by one page.
     async fn collect_log(&self, count_max: usize) -> Result<Value, CollectError> {
         let mut pages = Vec::new();
         let mut line_count = 0;

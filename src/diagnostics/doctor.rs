@@ -84,7 +84,7 @@ pub struct DamagedKey {
 pub struct Examination {
     /// The checks, in the order in which they ran.
     pub checks: Vec<Check>,
-    /// The keys whose reads fail with the error `corrupt`.
+    /// Up to 100 of the keys whose reads fail with the error `corrupt`.
     pub damaged: Vec<DamagedKey>,
 }
 

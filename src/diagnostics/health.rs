@@ -196,8 +196,9 @@ impl DiskMonitor {
                         reason = failure.reason,
                         "the index found no room; the process restarts"
                     );
-                    // Send no exit notice to the peers. The disk has space again, so in the
-                    // meantime the node would accept writes that its failed index cannot apply.
+                    // Exit without notifying the peers, because that takes time. The disk has space
+                    // again, so during the wait the node would accept writes that its failed index
+                    // cannot apply.
                     exit::die(Exit::TryAgain);
                 }
                 exit_for_index_check(&index_dir, &failure.reason);

@@ -557,9 +557,9 @@ impl LogFollower {
                 *position = LineKey::first_at(last_key_in_log.stamp);
             }
 
-            // If a node's search ended early at `stopped_at`, the merge would withhold all nodes'
-            // later lines, so that a shared cursor skips none. Disable that, because a follower has
-            // a separate position for each node.
+            // With `stopped_at` set, the merge would withhold the later lines of all nodes, to keep
+            // one shared cursor valid. A follower does not need that, because it has a position for
+            // each node.
             matches.stopped_at = None;
         }
 

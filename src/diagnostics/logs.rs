@@ -234,8 +234,8 @@ pub(crate) fn to_blobs(lines: Vec<Line>) -> Vec<Blob> {
 }
 
 /// Returns the upper bound on HLC timestamps for a search that has no end time. The bound is
-/// shortly after the current time, to exclude lines written while a clock was ahead. There is no
-/// bound (`u64::MAX`) if the search starts after it, or if the current time is implausibly early.
+/// shortly after the current time, to exclude lines written while a clock was ahead. Returns
+/// `u64::MAX` if `since_ms` is later than that bound, or if the current time is implausibly early.
 ///
 /// When searching a copy of another node's log, pass its last timestamp as `copy_last_stamp`. The
 /// bound then covers the whole copy, because that node's clock may have been ahead until it

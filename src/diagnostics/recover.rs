@@ -141,8 +141,10 @@ enum PeerResponse {
 }
 
 /// Plans a recovery from the node in `data_dir`. With `accept_loss`, also carries it out, which
-/// makes the node the only voter. Even a failed call may already have given the node's Raft log a
-/// new journal ID.
+/// makes the node the only voter. If an earlier recovery was interrupted before its last step,
+/// completes that one instead, even without `accept_loss`.
+///
+/// A failed call may already have given the node's Raft log a new journal ID.
 pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
     let dir = offline::lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
@@ -197,8 +199,8 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
 }
 
 /// Assigns a new journal ID to the Raft log, because journal positions restart after a recovery.
-/// Peers remember the highest position seen for each ID. Under the old ID they would mistake the
-/// lower position for data loss, and this node, the only voter, would lose its vote.
+/// Peers detect data loss by remembering the highest position for each ID. With the old ID, the
+/// restart would look like data loss, and the only voter would lose its vote.
 fn assign_new_journal_id(dir: &DataDir) -> std::io::Result<()> {
     let (journal_metadata, _) = DurabilityFile::open(&dir.subdir("journal"))?;
     let new_journal_state = JournalState {

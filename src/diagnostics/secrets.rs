@@ -1,6 +1,6 @@
 //! Scans a support bundle or a status summary for secrets before the file is sent to the vendor.
-//! The scan searches for every secret that this machine knows, as plain text, hex, base64 or part
-//! of a URL. A file with a match is not sent.
+//! The scan searches for every secret that this machine knows, except short passwords. It finds
+//! them as plain text, hex, base64 or part of a URL. A file with a match is not sent.
 //!
 //! Text that only resembles an access token is masked, and the file is still sent. Otherwise
 //! anybody could block all bundles by getting a made-up token into the log.
@@ -22,6 +22,8 @@ use ringfort_runtime::settings::Settings;
 
 /// Binary keys are searched for in chunks of this length. That is too long to match by chance, and
 /// short enough that some chunk is intact when a PEM file wraps the key over several lines.
+///
+/// This is also the length of the shortest password that is searched for.
 const KEY_CHUNK_BYTES: usize = 12;
 /// Text counts as a token only if at least this many characters follow the token prefix.
 const TOKEN_CHARS_MIN: usize = 40;

@@ -401,8 +401,8 @@ fn gauge(name: &'static str, help: &'static str, value: u64) -> Gauge {
     Gauge { name, help, value }
 }
 
-/// Renders the number of raised alarms for each alarm code. A code without alarms gets a row with
-/// 0. An alerting rule can thus distinguish a cleared alarm (0) from a misspelt code (no row).
+/// Renders the number of raised alarms for each alarm code. Codes with a count of 0 get a row too,
+/// so that an alerting rule can tell a cleared alarm from a misspelt code.
 fn render_alarm_counts(alarms: &[AlarmDocument]) -> String {
     const METRIC_NAME: &str = "ringfort_alarms_raised";
     let render_row = |code: Code| {

@@ -2,8 +2,8 @@
 //! to the hub, the vendor's monitoring server. That request is called a check-in. Every support
 //! bundle includes the summary too.
 //!
-//! The summary has only numbers, codes, versions and function names. It has no stored data, error
-//! messages, machine names or addresses.
+//! The summary contains no stored data, error messages, machine names or addresses. Apart from the
+//! names of the site and its app, it has only numbers, codes, versions and function names.
 //!
 //! The hub and a site may run releases that are years apart. So never remove a field of the
 //! summary, and never change its meaning.

@@ -1,7 +1,10 @@
 //! The supervisor is the parent process of the worker, which runs the server. The supervisor starts
 //! the worker from the same binary, forwards signals to it and restarts it after a failure. The two
-//! processes share a process group, and the worker dies with the supervisor. The supervisor uses
-//! neither the network nor the store, and starts a thread only to unwind a failed worker's stacks.
+//! processes share a process group, and the worker dies with the supervisor.
+//!
+//! While workers run, the supervisor uses neither the network nor the store, and starts a thread
+//! only to unwind a failed worker's stacks. As it exits, it may report a fatal startup failure to
+//! peers.
 //!
 //! Every unclean exit becomes a crash report. A short-lived child process, the crash sender,
 //! delivers the report to other nodes while the next worker starts (ADR 26).
@@ -58,8 +61,9 @@ const ROLLBACK_REASON_BYTES_MAX: usize = 300;
 /// The limit on concurrent crash senders. Each of them exits by itself after a timeout.
 const CRASH_SENDERS_MAX: usize = 8;
 
-/// Runs one worker after another, until a worker exits cleanly or a restart cannot help. Returns
-/// the supervisor's exit code. Workers inherit this process's environment, plus `extra_env_vars`.
+/// Runs one worker after another, until a clean exit, a stop request, a switch to another release,
+/// or a failure that a restart cannot fix. Returns the supervisor's exit code. Workers inherit this
+/// process's environment, plus `extra_env_vars`.
 pub async fn run(
     arguments: &[OsString],
     data_dir: &Path,

@@ -1,5 +1,5 @@
-//! Counts requests per client; the HTTP middleware reports each request here. The busiest clients
-//! appear in overload alarms and on the web console's runtime page.
+//! Counts each client's requests that read or write values. The busiest clients appear in overload
+//! alarms and on the web console's runtime page.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

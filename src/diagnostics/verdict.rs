@@ -361,8 +361,8 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
     let has_notable_failures = last_interval.failures > 0.0
         && last_minute.failures >= NOTABLE_FAILURES_MIN
         && last_minute.failed_share() >= NOTABLE_FAILURE_RATIO_MIN;
-    // At a site with little traffic, failures may be too few for `Notice`. The text still mentions
-    // them.
+    // With little traffic, the failures may be too few for `Notice`. The verdict's text still
+    // mentions them.
     let has_few_failures =
         last_minute.failures > 1.0 && last_minute.failed_share() >= NOTABLE_FAILURE_RATIO_MIN;
     let failure_summary = format!(
@@ -411,9 +411,9 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
         ),
     };
 
-    // The app's calls to external servers or buckets may come from a request handler that catches
-    // their errors. So they count as background work only if their failure or slowdown has affected
-    // other components.
+    // The app's calls to external servers or buckets count as background work only if their failure
+    // or slowdown has affected other components. Otherwise they may come from a request handler
+    // that catches their errors.
     let is_background_work = worst_change.is_some_and(|change| {
         !(change.series.kind == SeriesKind::Server || change.series.is_sent_by_app())
             || !change.effects.is_empty()

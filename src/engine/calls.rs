@@ -23,8 +23,8 @@ use crate::{sandbox, signals};
 /// The engine's timeout for jobs (calls that do background work). It is longer than any job may
 /// run, because the node enforces the real timeout.
 const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
-/// How much CPU time may be used before a turn re-arms the watchdog that ends a stuck process.
-/// Re-arming costs a system call, so only a process that runs jobs does it on every turn.
+/// The watchdog that ends a stuck process is re-armed only after this much CPU time, because
+/// re-arming costs a system call. A process that runs jobs re-arms it on every turn.
 const WATCHDOG_REARM_CPU: Duration = Duration::from_millis(50);
 /// Once a turn has used this much CPU time, buffered responses are flushed so that the turn does
 /// not delay them.
@@ -310,9 +310,9 @@ impl Calls {
         });
     }
 
-    /// Call this when `call_id` fails. If the current turn delivers a transient error to a
-    /// different call, reports that error to the node as the likely cause: both calls probably
-    /// await the same promise.
+    /// Tells the node if another call's error probably caused the failure of `call_id`. That is
+    /// assumed if the current turn delivers a transient error to a different call, because the two
+    /// calls then probably await the same promise.
     fn report_if_caused_by_other_call(&mut self, call_id: u64) {
         if self.is_delivering_error && call_id != self.current_call.id {
             self.output.send(&ToNode::SharedFailure {

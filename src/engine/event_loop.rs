@@ -60,8 +60,8 @@ const REJECTION_HOOK_NAME: &str = "__ringfortRejection";
 /// early without delaying other calls.
 const IDLE_THRESHOLD: Duration = Duration::from_millis(1);
 
-/// A turn (one uninterrupted run of JavaScript) that is deferred so that other devices' calls can
-/// run first.
+/// A turn is one uninterrupted run of JavaScript. A device that has used too much CPU is paused,
+/// and its turns are deferred so that other devices' calls can run first.
 enum DeferredTurn {
     /// An encoded message from the node.
     Frame(Vec<u8>),

@@ -1,5 +1,5 @@
-//! An allocator that counts and limits JavaScript's memory, and all other unsafe calls into
-//! QuickJS.
+//! An allocator that counts and limits JavaScript's memory. This module also contains all other
+//! unsafe calls into QuickJS.
 //!
 //! QuickJS's own memory limit is not used, because the app could catch the resulting error, and no
 //! memory would be left for a stack trace.

@@ -127,8 +127,8 @@ fn build_filter() -> Result<BpfProgram, BackendError> {
 }
 
 /// Arms a watchdog that ends this process after a further `cpu_time` of CPU time. Calling this
-/// again resets the watchdog. It is the only way to stop a built-in function that never calls
-/// QuickJS's interrupt handler.
+/// again resets the watchdog. The watchdog is the only way to stop a built-in function that never
+/// calls QuickJS's interrupt handler.
 pub(crate) fn arm_cpu_watchdog(cpu_time: Duration) {
     let timer = libc::itimerval {
         it_interval: libc::timeval {

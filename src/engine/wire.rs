@@ -20,8 +20,9 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// enforces the job's overall timeout.
 pub const JOB_CPU_MAX: Duration = Duration::from_secs(30);
 pub const HEAP_BYTES_MAX: usize = 128 << 20;
-/// The body size limit of the app's responses, of the requests that it sends during a call (nested
-/// requests), and of their replies. The largest stored value fits, even in base64.
+/// The maximum body size. It applies to the app's responses, to nested requests (those that the app
+/// sends during a call), and to the replies to nested requests. The largest stored value fits, even
+/// in base64.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
 /// The size limit of a message's path and headers.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;

@@ -2,9 +2,10 @@
 //! computed. The result is served as long as they are unchanged. On a miss, one caller at a time
 //! gets a *ticket*: a signed permission to store the result.
 //!
-//! [`ringfort_proto::cache`] has the rules. A ticket requires a *lease*, the exclusive right to
-//! compute a result. The module `leases` grants leases and makes the other callers wait. The module
-//! `drops` handles explicit invalidation.
+//! To get a ticket, a caller must take a *lease*, the exclusive right to compute the result. The
+//! module `leases` grants leases and makes the other callers wait. The module `drops` handles
+//! explicit invalidation. [`ringfort_proto::cache`] defines tickets, leases, and the digest that
+//! detects changed sources.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

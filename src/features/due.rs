@@ -93,7 +93,8 @@ impl DueRowIndex {
     }
 
     /// Builds an index search for rows whose `field` lies within `time_range_ms`. The search covers
-    /// the partitions that this node replicates and has already indexed.
+    /// the partitions that this node replicates and has already indexed. Returns `None` if the
+    /// bucket does not exist.
     pub(crate) fn build_search(
         &self,
         bucket: BucketId,

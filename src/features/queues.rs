@@ -267,8 +267,8 @@ impl Queues {
     }
 
     /// Charges a row's bytes beyond `UNCHARGED_ROW_BYTES` to the caller's write quota, because each
-    /// step rewrites the whole row. Only the quota of a single client, such as a device, is
-    /// charged.
+    /// step rewrites the whole row. Does nothing unless the quota belongs to a single client, such
+    /// as a device.
     ///
     /// `completed_lease` is set if the request reports a job as done. Such a request is free if the
     /// job still has that lease.

@@ -338,7 +338,8 @@ impl Registers {
     }
 
     /// Saves state under a fencing token. `if_match` must contain the row's ETag, or `*`. The ETag
-    /// check stops a holder's delayed save from overwriting a newer save by the same holder.
+    /// check stops a holder's delayed save from overwriting a newer save by the same holder. A
+    /// retry succeeds despite its outdated ETag if the row already holds `state`.
     ///
     /// If the token is outdated, the save is refused, and the state is stored separately for
     /// recovery. If storing it fails, the call returns an error, so that the program retains its

@@ -291,8 +291,8 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Checks that all changes of a bucket have reached its change log, so that the bucket's data
-    /// can be removed without any sink missing a change. `count_outboxes` explains outboxes.
+    /// Checks that no change of this bucket is still waiting to be written to its change log. The
+    /// bucket's data can then be removed without any sink missing a change.
     pub async fn check_outboxes_empty(&self, bucket: &str) -> Result<(), NodeError> {
         if self.control.state().change_log_id(bucket).is_none()
             || self.count_outboxes(bucket).await? == 0

@@ -139,7 +139,7 @@ impl SiteService {
     }
 }
 
-/// Creates the error for a call that the other site refused or did not receive.
+/// Creates the error for a failed exchange with the other site.
 fn other_site_error(reason: impl Into<String>) -> NodeError {
     NodeError::SecondSiteFailed(reason.into())
 }

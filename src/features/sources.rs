@@ -98,7 +98,8 @@ impl Sources {
             == Applied::Created)
     }
 
-    /// Fails unless this machine can run the source.
+    /// Fails if the source's encoding is unknown, or if it has a new file location that this
+    /// machine may not access.
     pub fn check_runnable(&self, name: &str, definition: &Definition) -> Result<(), NodeError> {
         if let Some(unknown_encoding) = definition
             .encoding

@@ -158,8 +158,8 @@ impl TaskService {
     /// Restores a task from a backup. Its fencing tokens continue above any that the original
     /// cluster may have issued since the backup.
     ///
-    /// If the task already exists, only raises its fencing tokens. This can happen because
-    /// `ringfort alone` creates its task on first use.
+    /// If the task already exists, only raises its fencing tokens. For example, the command
+    /// `ringfort alone` may have created the task before the restore.
     pub async fn restore(
         &self,
         caller: &Caller,

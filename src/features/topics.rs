@@ -17,8 +17,8 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::appended;
 
 /// The stored time is set this far ahead of the newest key's timestamp, so that a busy node
-/// rewrites the file only once a second. A longer lead would outlast a restart, and the first keys
-/// after the restart would be dated in the future.
+/// rewrites the file only once a second. If the lead were longer than a restart takes, the first
+/// keys after a restart would be dated in the future.
 const STORED_TIME_LEAD_MS: u64 = 1000;
 
 pub struct Topics {
@@ -41,8 +41,8 @@ impl Topics {
         }
     }
 
-    /// Returns the next key. Its timestamp is derived from the clocks of several nodes, so a single
-    /// wrong clock has no effect.
+    /// Returns the next key. Its timestamp is the cluster's time, which is derived from the clocks
+    /// of several nodes. While that time is unknown, this node's clock is used.
     pub async fn next_key(&self) -> Result<String, NodeError> {
         let mut key_generator = self.key_generator.lock().await;
         let (key, key_time_ms) = key_generator.next(self.cluster.earliest_time_ms(), random_u64());

@@ -1,5 +1,5 @@
-//! More fuzz targets. They cover apps (JavaScript packages that run on the nodes), stored rows and
-//! ids, and input from other servers and from browsers.
+//! Fuzz targets for apps (JavaScript packages that run on the nodes), for stored rows and ids, and
+//! for input from other servers and from browsers.
 
 use std::io::Read;
 

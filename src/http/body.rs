@@ -263,8 +263,9 @@ pub fn forward_to_channel(
             let chunk = match reader.next_chunk().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
-                // `BUSY` means that the whole body has arrived, but no request slot is free. The
-                // consumer needs no slot, because it is a long-running job with its own permit.
+                // After its last chunk, a body acquires one of the node's request slots, and fails
+                // with `BUSY` if none is free. Treat that as the end of the body: the consumer is a
+                // long-running job with its own permit, and needs no slot.
                 Err(problem) if problem.code == BUSY => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };

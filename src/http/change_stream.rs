@@ -1,5 +1,5 @@
 //! Streams data changes to a client as server-sent events, with heartbeats. The stream ends when
-//! the client loses access, or should move to another node.
+//! the client loses access, must renew its authorization, or should move to another node.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -28,7 +28,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// How often an open stream updates its device's last-seen time. Recording every heartbeat would
 /// cause contention on the table of last-seen times.
 const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(60);
-/// Events that are ready are batched into one write, up to this size.
+/// Events that are ready are batched into one write. The batch ends once it reaches this size.
 const BATCH_BYTES_MAX: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
 const RECONNECT_DELAY_MS: u64 = 1000;

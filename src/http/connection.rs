@@ -161,8 +161,8 @@ impl OpenConnection {
             .any(|(_, progress)| progress.pending_since.is_some())
     }
 
-    /// If the connection is stalled, returns the time since which its client has not read. It is
-    /// stalled if ready response bytes have stayed unread for [`RESPONSE_STALL_TIMEOUT`].
+    /// Returns when the oldest unread response bytes became ready, if that is at least
+    /// [`RESPONSE_STALL_TIMEOUT`] ago. The connection then counts as stalled.
     ///
     /// File downloads are ignored: they have their own timeout, and aborting one frees no response
     /// memory.

@@ -145,8 +145,9 @@ impl ConnectionTable {
         self.0.open_connections.lock()
     }
 
-    /// Returns a slot for a new connection. If no slot is free, evicts the longest-idle
-    /// connections. Returns `None` if the address is at its limit and all its connections are busy.
+    /// Returns a slot for a new connection. If the table is full, evicts idle or stalled
+    /// connections and waits for a free slot. Returns `None` if the address is at its limit and all
+    /// its connections are busy.
     pub async fn admit(&self, address: IpAddr) -> Option<ConnectionSlot> {
         let source = SourceAddress::of(address);
         self.evict_from_source(source)?;
@@ -259,7 +260,8 @@ impl ConnectionTable {
     }
 
     /// Reserves memory for a response. If too little is free, evicts the longest-stalled
-    /// connections. Returns `None` if the memory does not become free in time.
+    /// connections. Returns `None` if the memory does not become free in time, or if
+    /// `RESPONSES_WAITING_MAX` responses are already waiting.
     pub async fn reserve_response_memory(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes.min(RESPONSE_BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
         if let Ok(memory) = Arc::clone(&self.0.response_memory).try_acquire_many_owned(bytes) {

@@ -354,8 +354,8 @@ impl<'r> RequestTracker<'r> {
         let token_name;
         if status != StatusCode::OK || self.is_long_poll || !response.extensions().is_empty() {
             self.set_outcome_result(&mut outcome, response, &status);
-            // Map a visitor's errors to codes that the health check blames on the client. A visitor
-            // then cannot make the cluster appear unhealthy.
+            // Count a visitor's refused requests under results that the health check blames on the
+            // client, so that a visitor cannot make the cluster appear unhealthy.
             if self.is_from_visitor && response.extensions().get::<ProblemSummary>().is_some() {
                 outcome.result = match status.as_u16() {
                     400 | 413..=416 | 422 | 429 if self.is_from_app => SeriesResult::VisitorRefused,

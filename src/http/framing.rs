@@ -137,9 +137,9 @@ impl FramingChecker {
             Err(AmbiguousLine)
         };
         if line_check.is_err() {
-            // Overwrite the line's text rather than its ending, because hyper responds only after
-            // it has seen the end of the request head. If the text was all in an earlier read,
-            // hyper already has it, so overwrite the line feed instead.
+            // Overwrite the line's text and keep its line feed, because hyper responds only after
+            // it has seen the end of the request head. If an earlier read has already passed all
+            // the text to hyper, only the line feed is left to overwrite.
             let corrupt_offset = if matches!(rest.first(), Some(b'\r' | b'\n')) {
                 newline_offset
             } else {

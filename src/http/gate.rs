@@ -569,7 +569,8 @@ pub(super) fn check_origin(request: &Request, is_https: bool) -> Result<(), Prob
 }
 
 /// Adds the default security headers, unless the handler has set them: no type sniffing, no
-/// referrer for other sites, and no caching of private responses.
+/// referrer for other sites, and `cache_policy` as `Cache-Control`. A response other than a 2xx or
+/// 304 gets `no-store` instead of `cache_policy`.
 pub(super) fn add_security_headers(response: &mut Response, cache_policy: Option<HeaderValue>) {
     // A 304 gets the same `Cache-Control` as a 200, because its headers replace those of the
     // client's cached response.

@@ -36,8 +36,9 @@ pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, is_https: bool) -> 
 
 /// Whether the browser reports that a page of another origin has sent the request.
 ///
-/// `SameSite` does not replace this check, because it ignores the port. The deployed app's pages
-/// differ from the console only in their port, so their requests carry its session cookie.
+/// The cookie attribute `SameSite` does not replace this check, because it ignores the port. The
+/// deployed app's pages differ from the console only in their port, so their requests carry the
+/// console's session cookie.
 pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     headers
         .get_all(SEC_FETCH_SITE)
@@ -53,7 +54,8 @@ pub(super) fn is_top_level_navigation(headers: &HeaderMap) -> bool {
         .is_some_and(|destination| destination == "document")
 }
 
-/// Whether the body has one of the types in [`ALLOWED_BODY_TYPES`], or is absent.
+/// Whether the request's `Content-Type` is in [`ALLOWED_BODY_TYPES`]. A request without a body may
+/// omit the header.
 pub(super) fn has_allowed_body_type(headers: &HeaderMap, has_body: bool) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else {
         return !has_body;

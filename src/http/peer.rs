@@ -67,8 +67,8 @@ pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
     ))
 }
 
-/// Whether a program on this machine has sent the request itself. Forwarded requests do not count,
-/// because a proxy on this machine passes on the requests of remote clients.
+/// Whether the request came over a loopback TCP connection and has no proxy header. Forwarded
+/// requests do not count, because a proxy on this machine passes on the requests of remote clients.
 pub fn is_from_this_machine(request: &Request) -> bool {
     let is_proxy_header = |name: &HeaderName| {
         name.as_str().starts_with("x-forwarded-")

@@ -1,7 +1,7 @@
-//! The fast path serves simple HTTP/1.1 requests without hyper, with one socket read and one socket
-//! write each. A request is simple if the [`simple`] parser accepts it. Most small requests are
-//! simple. At the first request that is not, hyper takes over the connection and all unprocessed
-//! bytes.
+//! The fast path serves simple HTTP/1.1 requests without hyper. A small request and its response
+//! take one socket read and one socket write. A request is simple if the [`simple`] parser accepts
+//! it, and most small requests are. At the first request that is not simple, hyper takes over the
+//! connection and all unprocessed bytes.
 
 use std::io;
 use std::mem::MaybeUninit;

@@ -281,7 +281,8 @@ impl RouteTable {
         }
     }
 
-    /// Returns the entry for a request whose path the router has matched.
+    /// Returns the entry for a method and a route pattern. `path` is the pattern that the router
+    /// matched, with its parameters in braces.
     pub fn find(&self, method: &Method, path: &str) -> Option<&RouteEntry> {
         let method = if method == Method::HEAD {
             "GET"

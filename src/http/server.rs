@@ -1,6 +1,6 @@
 //! Binds the listeners, serves their connections within limits, and stops gracefully. The server
-//! speaks HTTP/1.1 and HTTP/2. It uses TLS, except on loopback addresses and on the control socket
-//! (a local Unix socket for operators).
+//! speaks HTTP/1.1 and HTTP/2. TLS is required, except on loopback addresses and on the control
+//! socket (a local Unix socket for operators).
 
 mod web_port;
 
@@ -64,9 +64,9 @@ const H2_STREAMS_MAX: u32 = 128;
 /// accepts them. A normal client resets only a few.
 const H2_CLIENT_RESETS_MAX: usize = 16;
 /// A connection is closed after the server has reset this many HTTP/2 streams because of client
-/// errors. The limit is high because frames that arrive after an upload was refused count as
-/// errors, so a healthy connection can accumulate hundreds of resets over days. That is safe,
-/// because causing a reset costs an attacker as much as sending a request.
+/// errors. Frames that arrive after an upload was refused count as errors, so a healthy connection
+/// can reach hundreds of resets over days. A high limit is safe, because causing a reset costs an
+/// attacker as much as sending a request.
 const H2_SERVER_RESETS_MAX: usize = 1024;
 /// The HTTP/2 flow-control window of one stream: the bytes that a client may send before the server
 /// reads them.

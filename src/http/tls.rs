@@ -63,10 +63,11 @@ struct ServerConfigs {
 }
 
 impl ServerConfigs {
-    /// Uses the server's order of cipher suites if the client prefers AES-256 with SHA-384, as most
-    /// do. That selects AES-128 with SHA-256, both of which processors compute in hardware. Any
-    /// other client's order is respected, because a preference for ChaCha20, for example, means
-    /// that the client lacks AES hardware.
+    /// Most clients prefer AES-256 with SHA-384. They get the server's order of cipher suites,
+    /// which selects AES-128 with SHA-256, because processors compute both of these in hardware.
+    ///
+    /// Any other client gets its own order. A client that prefers ChaCha20, for example, lacks AES
+    /// hardware.
     fn for_client(&self, offered_suites: &[CipherSuite]) -> Arc<ServerConfig> {
         let supported_suites = &self.with_client_preference.crypto_provider().cipher_suites;
         let preferred_suite = offered_suites.iter().find(|suite| {

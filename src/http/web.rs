@@ -78,9 +78,9 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     }
 
     node.web.count_refusal();
-    // Of the client errors, record only a 401 on a handler path for a non-browser client, such as a
-    // webhook sender whose target is no longer public. For a browser, a 401 is the normal start of
-    // a sign-in.
+    // Record the outcome of server errors, and of a 401 that a non-browser client gets on a handler
+    // path. That client may be a webhook sender whose path is no longer public. For a browser, a
+    // 401 is just the start of a sign-in.
     let is_api_client_unauthorized = problem.status == StatusCode::UNAUTHORIZED
         && is_handler_path(request.uri().path())
         && !is_shown_in_browser(request);

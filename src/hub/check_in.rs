@@ -62,7 +62,8 @@ struct CheckInTriggers {
     details: CheckInDetails,
 }
 
-/// The state of the check-in loop. It is reset when the settings for reaching the vendor change.
+/// The state of the check-in loop. It is reset when the settings for reaching the vendor change,
+/// and while this machine is not responsible for the check-ins.
 pub struct CheckInLoopState {
     settings: Arc<Settings>,
     started_at: Instant,
@@ -140,9 +141,10 @@ impl Hub {
         self.bundles.audit_oldest_pending_step().await;
     }
 
-    /// Whether this machine is responsible for the cluster's check-ins. The first live member is. A
-    /// later member takes over while all live members before it have the alarm `CheckInFailing`. A
-    /// machine that has just started first waits for its peers, up to `PEER_WAIT_TIMEOUT`.
+    /// Whether this machine is responsible for the cluster's check-ins. A machine is responsible if
+    /// it is the first live member, or if all live members before it have the alarm
+    /// `CheckInFailing`. After a start, returns false until all members are up or
+    /// `PEER_WAIT_TIMEOUT` has passed.
     fn is_responsible_machine(&self) -> bool {
         let live_members = self.cluster.live_members();
         let state = self.control.state();
@@ -197,8 +199,9 @@ impl Hub {
             loop_state.mailed_alarms.clone_from(&triggers.alarms);
         }
 
-        // The hub gets an early check-in after any change. The release list is read early only when
-        // the cluster becomes ready to install updates, as when its maintenance hours begin.
+        // The hub gets an early check-in if a trigger has changed, or if the last summary reported
+        // a failing cluster. The release list is read early only when the cluster becomes ready to
+        // install updates.
         let installs_now = triggers.details.is_ready_to_install;
         let (initial_delay_ms, has_changed) =
             match (&settings.hub.client, &settings.release_server) {
@@ -242,9 +245,9 @@ impl Hub {
         self.ledger.record_check_in(CheckInChannel::Server, &result);
 
         if let Ok(mut offers) = result {
-            // The hub approves an installation only if the check-in reported that the cluster is
-            // ready and did not list the offer as skipped. Any other offer is only for display in
-            // the console.
+            // An offer counts as approved for installation only if this check-in reported the
+            // cluster as ready and did not list the offer as skipped. Other offers are only shown
+            // in the console.
             offers.retain(|offer| installs_now && !skipped_offers.contains(&offer.id));
             self.spawn_automatic_actions(offers);
         }

@@ -484,14 +484,14 @@ impl Hub {
         };
         let bytes = worker::run_blocking("downloading a package", download).await?;
 
-        // Repeat `check_is_upgrade`, because someone may have deployed a newer version during the
-        // download. The check must follow `review_offer`, which records the app's revision in the
-        // plan. A deployment after the check then changes that revision, and makes `deploy` fail.
         let review = Box::pin(
             self.deployments
                 .review_offer(bytes.into(), &offer.id.version),
         )
         .await?;
+        // Check again, because someone may have deployed a newer version during the download. This
+        // must follow `review_offer`, which records the app's revision so that `deploy` detects any
+        // later deployment.
         self.check_is_upgrade(offer).map(|()| review)
     }
 
@@ -508,9 +508,10 @@ impl Hub {
         )))
     }
 
-    /// Records a failed attempt, or clears that record after a success. A record that the offer
-    /// needs an admin's approval survives a success, which may have been only an
-    /// `OfferAction::Check`.
+    /// Records a failed attempt, or clears that record after a success.
+    ///
+    /// A record that the offer needs an admin's approval is not cleared, because the successful
+    /// action may have been only `OfferAction::Check`.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),

@@ -1,6 +1,5 @@
-//! Handles the requests for diagnostics bundles from the hub (the vendor's monitoring server). A
-//! request is answered either by sending a bundle or by declining. Each step is recorded in the
-//! audit log.
+//! Answers the hub (the vendor's monitoring server) when it requests a diagnostics bundle, either
+//! by sending one or by declining. Each step is recorded in the audit log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -230,9 +229,9 @@ impl Hub {
         }
     }
 
-    /// Checks in at once from this machine, to tell the hub that a request was answered. The
-    /// machine that normally checks in learns of the answer through Raft, so it could not report it
-    /// while the cluster has no majority.
+    /// Tells the hub at once that its request was answered, by checking in from this machine. The
+    /// regular check-in may run on another machine, which cannot learn of the answer while Raft has
+    /// no majority.
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {

@@ -59,8 +59,8 @@ pub struct RequestView {
     #[schemars(transform = schema::time)]
     pub received: String,
     pub status: RequestStatus,
-    /// Why the automatic answer has failed. Set only if the setting `hub_bundles` calls for an
-    /// automatic answer.
+    /// Why the site could not answer this open request automatically. Set only if the setting
+    /// `hub_bundles` calls for an automatic answer.
     pub problem: Option<String>,
 }
 

@@ -136,6 +136,7 @@ impl Keys {
     }
 
     /// Blocks until the storage index has applied every record that is durable in the journal now.
+    /// Fails if that takes longer than `OPERATION_BUDGET`.
     pub fn wait_for_index_to_catch_up(&self) -> Result<(), NodeError> {
         let store = &self.0.store;
         let wait_result = store.index_progress().wait_for(

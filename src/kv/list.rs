@@ -347,8 +347,9 @@ impl Keys {
         Ok(view.value_bucket(name)?.id)
     }
 
-    /// Passes each live key before `end` to `add_to_page`. Stops when the page is full, or when
-    /// skipping keys takes too long. Returns the key after which the next page starts.
+    /// Passes each live key to `add_to_page`, in the range's direction and up to the exclusive
+    /// `end`. Stops early if the page is full, or if skipping or fetching keys takes too long.
+    /// Returns the key after which the next page starts, or `None` on the last page.
     async fn walk_page(
         &self,
         bucket: BucketId,

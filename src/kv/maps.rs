@@ -174,9 +174,9 @@ impl Keys {
         }
     }
 
-    /// Reads a record with its strong fields. If those cannot be read, returns only the merged
-    /// fields and lists the strong fields as unavailable, or fails if the record has no merged
-    /// fields.
+    /// Reads both parts of a record. If the strong fields cannot be read, returns the merged fields
+    /// and lists the strong fields as unavailable. If there are no merged fields to return either,
+    /// the read fails.
     pub(super) async fn get_record(
         &self,
         view: &View,

@@ -121,8 +121,9 @@ impl Keys {
     /// Reads the key, applies the update and queues the result for the journal, all under the
     /// partition's lock.
     ///
-    /// The change log entry is addressed to the sinks in `view` (this node's copy of the cluster's
-    /// configuration). The caller must therefore compute the write's quorums from the same view.
+    /// `view` is this node's copy of the cluster's configuration. The change log entry is addressed
+    /// to the sinks in `view`, and the write must reach its quorum under the same view. A caller
+    /// that switches to a view with other sinks must call `recreate_log_entry`.
     pub(crate) fn mint(
         &self,
         view: &View,
@@ -425,10 +426,9 @@ impl Keys {
             return AddNotePolicy::NoNotes;
         }
 
-        // The notes may expire with the write's deduplication record only if all owners (replicas)
-        // have been up since this cutoff, which is long enough to have replicated all their writes.
-        // An owner that was unreachable may have applied the same increment, and may replicate it
-        // much later.
+        // A note may expire with its deduplication record only if every owner (replica) has been up
+        // since this cutoff. An owner that was unreachable may have applied the same increment, and
+        // may replicate it after that record has expired.
         let stable_cutoff_ms = MonotonicTime::now()
             .as_millis()
             .saturating_sub(time::millis(IDEMPOTENCY_KEY_TTL));

@@ -914,9 +914,9 @@ fn check_requested_quorum(
         });
     }
 
-    // A small cluster may have fewer owners than `replica_count`. The configured quorum size then
-    // shrinks to a majority of the owners, but a larger requested size does not, and so may be
-    // impossible to meet.
+    // A small cluster may have fewer owners than `replica_count`. Only the configured quorum size
+    // is then reduced to a majority of the owners. A larger requested size is used as given, so it
+    // may be impossible to meet.
     if requested > configured && usize::from(requested) > owner_count {
         return Err(NodeError::QuorumTooLarge {
             wanted: requested,

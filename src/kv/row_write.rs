@@ -526,8 +526,8 @@ impl Keys {
             }
         };
 
-        // Start the retry period now, because the importing thread may have noticed the failure of
-        // a first attempt only much later.
+        // The deadline counts from now, even if this retries a failed write. The importing thread
+        // may have noticed that failure long after it happened.
         let deadline = MonotonicTime::now() + OPERATION_BUDGET;
         // All attempts share one operation id, so that the row is applied only once.
         let update = Update {

@@ -180,10 +180,10 @@ impl Strong {
     }
 
     /// Like [`Self::read_settled`], but uses a single-round read if this node is an owner and made
-    /// the key's last proposal. That is safe, because no proposal in flight can go unnoticed:
-    /// - Another node must first run a prepare round, whose promises the read sees.
-    /// - This node's own proposal is in the local replica, or has taken the key's entry in
-    ///   `self.promises`.
+    /// the key's last proposal. That is safe, because any proposal in flight is detected:
+    /// - Another node must first run a prepare round, and the read sees the resulting promises.
+    /// - A proposal from this node either is in the local replica already, or has marked the key's
+    ///   entry in `self.promises` as taken.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -585,8 +585,8 @@ impl Strong {
             match timeout(CHECK_INTERVAL, &mut response).await {
                 Ok(frame) => break frame?,
                 // Keep the key contended, so that this node does not propose for it meanwhile. The
-                // cell records only each node's latest proposal, so a new one would erase the
-                // record of whether an earlier attempt of the forwarded request took effect.
+                // cell records only each node's latest proposal. That record must survive, because
+                // it shows whether this node's earlier attempt at the request took effect.
                 Err(_) if self.is_reachable(first_owner) => self.mark_contended(key),
                 Err(_) => return Err(NoResponse::Unanswered),
             }

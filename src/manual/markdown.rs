@@ -179,8 +179,8 @@ fn rewrite_events<'e>(file_path: &str, anchor: &str, events: &[Event<'e>]) -> Ve
 }
 
 /// Escapes text for HTML, including the quotes that pulldown-cmark would leave. Behind a reverse
-/// proxy, the console inserts a path prefix at each `="/` in a page, which would otherwise corrupt
-/// a code example that contains this text.
+/// proxy, the console inserts a path prefix at each `="/` in a page. An unescaped quote would let
+/// that insertion corrupt a code example.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")

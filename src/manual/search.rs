@@ -12,8 +12,8 @@ pub const QUERY_CHARS_MAX: usize = 100;
 /// A query is truncated to this many words. This bounds the work, because each word can take a scan
 /// of the whole manual.
 const QUERY_WORDS_MAX: usize = 8;
-/// Common words that are dropped from a query unless it has no other words, because people type
-/// whole sentences.
+/// Common words to drop from a query, because people type whole sentences. They are kept if the
+/// query has no other words.
 const STOP_WORDS: [&str; 12] = [
     "a", "an", "can", "do", "does", "how", "i", "is", "my", "the", "to", "which",
 ];
@@ -25,7 +25,7 @@ const OCCURRENCES_MAX: usize = 4;
 /// A query word earns this bonus once for each of these:
 /// - the word is in the section's heading;
 /// - the word is in the page's title;
-/// - the query has several words, and the section contains it as an exact phrase.
+/// - the query has several words, and the section contains the whole query as an exact phrase.
 ///
 /// One bonus outweighs any number of occurrences of the word.
 const SCORE_BONUS: usize = 2 * OCCURRENCES_MAX;

@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 const UNSTABLE_FLAGS: u32 = 0x01 | 0x20 | 0x40;
 
 /// The name prefixes of container bridges. A bridge's address should not be announced to peers,
-/// because many machines have the same address. Announcing only the default route's address would
-/// avoid this list, but not every machine has a default route.
+/// because many machines have the same address. The default route alone cannot identify the right
+/// address, because not every machine has such a route.
 const CONTAINER_BRIDGE_PREFIXES: [&str; 7] = [
     "cni", "docker", "incusbr", "lxcbr", "lxdbr", "podman", "virbr",
 ];
@@ -38,9 +38,9 @@ pub fn addresses() -> Vec<IpAddr> {
     all_ips
 }
 
-/// The addresses that this machine announces to its peers, starting with the source address of the
-/// default route. `floating_ips` lists the addresses that can move between the nodes of the
-/// cluster.
+/// The addresses that this machine announces to its peers. If the source address of the default
+/// route is among them, it comes first. `floating_ips` lists the addresses that can move between
+/// the nodes of the cluster.
 pub fn addresses_to_announce(floating_ips: &[IpAddr]) -> Vec<IpAddr> {
     let default_route_ips = Vec::from_iter(
         [PROBE_IPV4, PROBE_IPV6]

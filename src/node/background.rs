@@ -130,8 +130,8 @@ fn spawn<P: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<P
     });
 }
 
-/// Runs a worker's loop until the node stops. Each round waits for the worker's wake condition or
-/// signal, and then calls `work`.
+/// Runs a worker's loop until the node stops or `work` returns `Wake::Never`. Each round waits for
+/// the worker's wake condition or signal, and then calls `work`.
 async fn run_worker<P: Default + Send, W: Worker<P>>(node: Node, subsystem: Arc<W>) {
     let task_group = tasks::group_named(W::NAME, Kind::Kept);
     let mut change_receivers = ChangeReceivers {

@@ -49,9 +49,9 @@ fn is_served_in_any_state(request: &Request) -> bool {
     )
 }
 
-/// Whether a request copies data for a handoff (the move of a partition to a new owner). Such a
-/// request is dispatched even while this node is not serving. The `Handoff` subsystem then decides
-/// whether to serve it.
+/// Whether a request copies data for a handoff (the move of a partition to a new owner). A node
+/// that is not serving still passes such a request to its `Handoff` subsystem, unless the node's
+/// control state is older than the sender's.
 fn is_for_handoff(request: &Request) -> bool {
     matches!(
         request,
@@ -182,9 +182,9 @@ impl Node {
         !history_mark.contradicts(&view.state.sections.history, view.index)
     }
 
-    /// Returns the partition's purge floor, up to which this node has purged tombstones. A request
-    /// that fetches objects first raises the floor to the sender's, because the sender discards
-    /// objects from a node with a lower floor.
+    /// Returns the partition's purge floor, up to which this node has purged tombstones. If the
+    /// request fetches objects, the floor is first raised to the sender's, because the sender
+    /// discards objects from a node with a lower floor.
     fn raise_and_get_purge_floor(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
         if matches!(
             frame.request,

@@ -21,8 +21,8 @@ use ringfort_runtime::error::NodeError;
 
 /// The delay between attempts to advance the migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A member's `Liveness` is `Undetermined` until it has been up or down for this long. A member
-/// whose recorded release is unsupported has this time to announce a newer one.
+/// A member's `Liveness` is `Undetermined` until it has been up or down for this long. The delay
+/// gives a member that last ran an unsupported release time to announce its new release.
 const LIVENESS_SETTLE_TIME: Duration = Duration::from_secs(15);
 /// How often this node logs why the migration is blocked.
 const WARNING_INTERVAL: Duration = Duration::from_secs(20);

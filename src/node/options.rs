@@ -29,6 +29,6 @@ pub struct NodeOptions {
     /// All other settings of this node.
     pub config: Config,
     /// The token of a cluster to join. A node that is already in that cluster only probes the
-    /// token's addresses, to detect whether its data directory is a copy.
+    /// token's addresses, to detect whether it is a clone of another node.
     pub join_token: Option<JoinToken>,
 }

@@ -3,8 +3,9 @@
 //! commands behind is merely lagging. Two nodes with different state after the same commands have
 //! diverged, which must never happen.
 //!
-//! Two digests are comparable only if they come from the same release and the same log index. User
-//! data is left to anti-entropy repair, because nodes own different partitions.
+//! Two digests are comparable only if they come from the same release and the same log index.
+//! Digests of user data are not compared here, because nodes own different partitions. Anti-entropy
+//! compares those.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -72,7 +72,7 @@ pub struct Finding {
     pub key: AlarmKey,
     /// What is wrong, as text for the operator.
     pub cause: String,
-    /// The advice for the operator, in one sentence.
+    /// The advice for the operator.
     pub to_do: String,
     /// How long the finding must last to become an alarm. Each alarm code has a raise delay too,
     /// and the longer of the two applies.
@@ -127,7 +127,7 @@ pub struct Alarm {
     /// The full text: `cause` followed by `to_do`.
     pub text: String,
     pub cause: String,
-    /// The advice for the operator, in one sentence.
+    /// The advice for the operator.
     pub to_do: String,
     pub subject: Subject,
     pub node: Option<NodeId>,
@@ -337,9 +337,10 @@ impl Alarm {
         }
     }
 
-    /// The key under which this alarm is reported only once, for example in one SNMP trap. It is
-    /// shared across nodes if the code usually has a cause common to several nodes, and the alarm
-    /// has no parent. Otherwise it is [`Self::key`].
+    /// The key that merges duplicates of this alarm into one report, such as one SNMP trap.
+    ///
+    /// Some alarm codes usually have one cause that affects several nodes. For those codes, all
+    /// nodes share one key, unless the alarm has a parent. Any other alarm uses [`Self::key`].
     pub fn deduplication_key(&self) -> AlarmKey {
         let is_mergeable =
             self.code.has_common_cause() && self.node.is_some() && self.parent_code.is_none();

@@ -452,8 +452,8 @@ impl Report {
         }
     }
 
-    /// Makes all texts printable, and truncates them to their limits. Adds a truncation note with
-    /// the number of dropped rows or stack frames for each shortened list.
+    /// Makes all texts printable, and truncates them to their limits. For each shortened list
+    /// except `doing`, adds a note with the number of dropped entries.
     fn truncated_to_limits(mut self) -> Self {
         let mut truncation_notes = std::mem::take(&mut self.truncation_notes);
         truncation_notes.truncate(CRASH_LIST_ENTRIES_MAX);

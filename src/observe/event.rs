@@ -28,8 +28,8 @@ const RETAINED_EVENTS_MAX: usize = 1000;
 /// see no new repair. A repair reconciles a key whose replicas differed.
 const REPAIR_IDLE_CHECKS: u8 = 3;
 /// Each node reports its repairs at most once in this interval, so that they do not flood the
-/// timeline. The interval must not be much longer, because the timeline links a report to its cause
-/// only within `TIMELINE_CAUSE_WINDOW_MS`.
+/// timeline. Do not raise it much: a report that comes more than `TIMELINE_CAUSE_WINDOW_MS` after
+/// the event that caused the repairs is no longer linked to that event.
 const REPAIR_REPORT_INTERVAL_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.

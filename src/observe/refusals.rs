@@ -19,7 +19,7 @@ pub mod recent;
 /// The maximum number of groups in one machine's table. A full table takes about 64 KiB. The limit
 /// also bounds the number of metric series.
 pub const GROUPS_MAX: usize = 256;
-/// The longest pause within a streak of refusals. After a longer pause, a new streak begins.
+/// The longest pause allowed within a streak of refusals. A longer pause always ends the streak.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
 /// A streak with many refusals ends once it has been quiet for three times its longest pause. That
 /// time is clamped between this minimum and `PAUSE_MS_MAX`.

@@ -65,7 +65,8 @@ pub struct TimelineEntry {
 /// An entry merged from all reports of one change, with the link to its cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkedEntry {
-    /// The earliest report of the change.
+    /// The earliest report of the change. If that is only a presumed crash, its `text` and `facts`
+    /// come from a later report.
     pub entry: TimelineEntry,
     /// All reporting nodes, in the order of their reports.
     pub reporters: Vec<NodeId>,

@@ -11,7 +11,7 @@ use crate::level::FormatLevel;
 /// The type of an alarm. Codes of the same severity are declared in order of importance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
-    /// The cluster has removed this node for good.
+    /// The cluster has permanently removed this node.
     Removed,
     /// Two machines use the same node id.
     Twin,
@@ -226,9 +226,8 @@ impl CodeSet {
     /// nodes should take over its work.
     const IMPAIRED_BIT: u128 = 1 << 63;
 
-    /// Keeps only the low 64 bits if `level`, the cluster's data format version, is below 4. Peers
-    /// at those levels may decode the set as a `u64`, which works because postcard encodes a `u128`
-    /// below 2^64 exactly like a `u64`.
+    /// Keeps only the low 64 bits if the cluster's format level is below 4, because older peers may
+    /// then decode the set as a `u64`. In postcard, a `u128` below 2^64 is encoded like a `u64`.
     #[must_use]
     pub fn for_level(self, level: FormatLevel) -> Self {
         if level >= FormatLevel::FOUR {
@@ -675,9 +674,9 @@ impl Code {
         }
     }
 
-    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. The code
-    /// alone does not tell which token, bucket or job is affected, so callers also need the text of
-    /// the alarm's cause.
+    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. Show such
+    /// an alarm with the text of its cause, because the code does not say which token, bucket or
+    /// job is affected.
     pub fn is_about_usage(self) -> bool {
         matches!(
             self,

@@ -75,9 +75,9 @@ pub struct AppStateV3 {
     /// Whether a restore from a backup has suspended the app. No code of the app runs until an
     /// admin starts it.
     pub is_suspended: bool,
-    /// The buckets to which app objects' pending writes may be delivered even if the active version
-    /// does not declare them. Writes from `me.put` and `me.enqueue` are delivered asynchronously,
-    /// possibly after another version has been deployed.
+    /// The buckets that may receive app objects' pending writes, even if the active version does
+    /// not declare them. A write from `me.put` or `me.enqueue` is applied asynchronously, so a
+    /// version without its bucket may be active by then.
     pub writable_buckets: BTreeSet<String>,
 }
 

@@ -2,11 +2,11 @@
 //! (external consumers) at least once. This module has the state machines, without I/O.
 //! `features::sinks` drives them, and so does the simulator (`tests/sim/node/log.rs`).
 //!
-//! 1. The node that creates a new version of a key also creates a log [`entry`], one for each
-//!    attempt or round of the write. An entry is an immutable object in the key's partition, so it
-//!    is replicated, handed off and repaired like any other object.
-//!    An owner (replica) counts towards the write's quorum only if it has stored both the version
-//!    and the entry. It stores the entry even if a later write has already replaced the version.
+//! 1. The node that creates a new version of a key also creates a log [`entry`]. Each further
+//!    attempt or round of the write creates another. An entry is an immutable object in the key's
+//!    partition, so it is replicated like any other. An owner (replica) counts towards the write's
+//!    quorum only once it has stored both the version and the entry. It stores the entry even if a
+//!    later write has already replaced the version.
 //! 2. A new sink receives an initial copy of the bucket. Adding the sink raises the configuration
 //!    epoch of every partition, which restarts the writes in progress. The sink thus misses no
 //!    write: a finished write is in the copy, and a restarted write creates an entry for the sink.

@@ -619,10 +619,9 @@ impl State {
                 self.sections.operations.apply_audit_entry(&entry);
             }
 
-            // Below format level 4, `sections.operations` is not stored, and a restarted node
-            // rebuilds it from the entries left in the audit logs. To reach the same state, a
-            // running node rebuilds it whenever a log evicts entries, which moves that log's
-            // anchor.
+            // Below format level 4, `sections.operations` is not stored: a restarted node rebuilds
+            // it from the audit logs. So that all nodes have the same state, rebuild it here too
+            // whenever a log has evicted entries. An eviction shows as a changed anchor.
             if self.level() < FormatLevel::FOUR
                 && anchors_before != (self.audit.anchor(), self.access_audit.anchor())
             {

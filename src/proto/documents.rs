@@ -37,9 +37,9 @@ pub const DOCUMENTS_MAX: usize = 64;
 /// The maximum total size of the bodies that are not archived: those of current and staged
 /// versions. Every node holds them in memory.
 const IN_MEMORY_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// The maximum number of versions of all documents together, except that a removal is always
-/// accepted. It allows ten changes a day for thirteen years, which take about 5 MB of the
-/// Raft-replicated control state.
+/// The maximum total number of versions of all documents: ten changes a day for thirteen years, or
+/// about 5 MB of Raft-replicated state. A version that removes a document is exempt from this
+/// limit.
 const VERSIONS_MAX: usize = 50_000;
 /// How far in the past a requested start time may be. A start time within this tolerance is treated
 /// as "now", because a request takes time and clocks differ.

@@ -170,8 +170,8 @@ pub enum Request {
         keys: Vec<WireKey>,
     },
     /// Asks the receiver which journal positions the sender last reported to it. If the sender's
-    /// journals now end before these positions, the sender has lost data. A starting node serves
-    /// this request before any other kind.
+    /// journals now end before these positions, the sender has lost data. A node responds to this
+    /// even during its startup or recovery.
     LastSeenPositions,
     /// Asks which of these tombstones may be purged. Each is given as a key and its digest. The
     /// receiver raises its purge floor to `purge_floor`, and refuses if its floor is already that
@@ -239,9 +239,11 @@ pub enum Request {
     MerkleTrees {
         partition: PartitionId,
     },
-    /// Compares the checksum of a key range with the receiver's. The response is
-    /// [`Response::Received`] on a match, and otherwise a page of [`Response::Digests`]. If more
-    /// pages follow, the page's last key is the cursor, and may lie outside the range's `scope`.
+    /// Asks the receiver to compare the checksum of a key range with its own. The response is
+    /// [`Response::Received`] on a match, and otherwise a page of [`Response::Digests`].
+    ///
+    /// If that page has `has_more` set, its last key is the cursor for the next page. This key may
+    /// lie outside the range's `scope`.
     CompareRange {
         partition: PartitionId,
         range: Box<RangeChecksum>,

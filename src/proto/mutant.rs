@@ -16,6 +16,8 @@
 /// - A *site* is a cluster. Two linked sites replicate buckets to each other.
 /// - An *object* is an instance of a stateful class in the user's deployed app. Its state is stored
 ///   under one key, its *row*.
+/// - Each node gives its stored changes *sequence numbers*. A backup's *cursor* holds, for each
+///   node, the number at which the next incremental backup resumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// A write is acked after only W - 1 owners have stored it.
@@ -187,13 +189,15 @@ pub enum Mutant {
     TrustAnyPosition,
     /// A tombstone is purged before an incremental backup has saved the deletion.
     PurgeAheadOfTheCursor,
-    /// An incremental backup merges only those copies of a key that have changed.
+    /// An incremental backup merges only the changed copies of a key, and ignores the unchanged
+    /// copies on other owners.
     MergeOnlyListedCopies,
     /// An incremental backup merges the copy of a node that does not count towards the read quorum.
     MergeAnUnsyncedCopy,
     /// An incremental backup omits a key whenever some owner's copy is unchanged.
     SkipAnyUnlistedKey,
-    /// A backup's cursor passes a copy that a later read quorum may miss.
+    /// A backup's cursor advances past a write that is on too few owners, so that a later read
+    /// quorum may miss it.
     PassAnUnreplicatedCopy,
 }
 

@@ -9,12 +9,13 @@
 //!    owners to accept the result, even if nothing changed.
 //!
 //! Both rounds need a majority of the owners. During rebalancing, a key has several lists of
-//! owners, and needs a majority of each. To find the latest state, the prepare round also needs a
-//! quorum of the owners that have finished copying the data.
+//! owners, and a round needs a majority of each. A new owner may still lack the key's state, so the
+//! prepare round also needs a quorum of the owners that have finished copying the data.
 //!
-//! An owner responds only with durable state. It refuses a request with an outdated *epoch*, which
-//! rises when the owners change, or an outdated *purge floor*, which rises when tombstones are
-//! purged.
+//! An owner responds only with durable state. It refuses a request that has an outdated value for
+//! either of these:
+//! - the *epoch*, which rises when the owners change;
+//! - the *purge floor*, which rises when tombstones are purged.
 //!
 //! There are two fast paths:
 //! - A [`read`] needs only one round if a prepare quorum of owners hold the same accepted ballot

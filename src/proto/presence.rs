@@ -30,8 +30,8 @@ pub const TTL_MS_DEFAULT: u64 = 90_000;
 /// The most ids in one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
 /// The most ids that one device may renew, per bucket and node. Devices that share an access token
-/// also share this limit, but it applies to them only once the bucket has
-/// [`SHARED_TOKEN_LIMIT_THRESHOLD`] ids.
+/// count as one device, but are not limited until the bucket has [`SHARED_TOKEN_LIMIT_THRESHOLD`]
+/// ids.
 pub const IDS_PER_DEVICE_MAX: u32 = 1000;
 pub const SHARED_TOKEN_LIMIT_THRESHOLD: usize = IDS_MAX / 8 * 7;
 /// The most buckets with presence enabled. Each uses one watch (change subscription) on every node.

@@ -30,8 +30,8 @@ use crate::kv::index::Definition;
 
 pub const JOB_BYTES_MAX: usize = 64 << 10;
 pub const GROUP_NAME_BYTES_MAX: usize = 256;
-/// The most live (not dead) jobs in one group, unless a put may use a `step::Reserve`. The limit is
-/// small because each step rewrites the whole group.
+/// The most live (not dead) jobs in one group. The limit is small because each step rewrites the
+/// whole group. A put by a running job may exceed it in some cases; see `step::Reserve`.
 pub const GROUP_JOBS_MAX: usize = 256;
 pub const GROUP_BYTES_MAX: usize = 256 << 10;
 /// The most dead jobs that stay in their group's row. They may take up [`GROUP_BYTES_MAX`] bytes in

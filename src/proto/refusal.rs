@@ -1,5 +1,5 @@
-//! Why a control command (a change of the cluster's replicated metadata) was refused. Most refusals
-//! have a machine-readable [`Reason`] and a human-readable message.
+//! Why a control command (a change of the cluster's replicated metadata) was refused. A refusal
+//! without a variant of its own uses `Refused::Rejected`, which has a [`Reason`] and a message.
 
 use std::borrow::Cow;
 

@@ -39,9 +39,10 @@ pub fn refused_states_bucket(register_id: BucketId) -> String {
 /// Returns a safe fencing token floor for a register or scheduled task that is restored from a
 /// backup.
 ///
-/// The floor must exceed the tokens that were issued after the backup, even after an earlier
-/// restore of it. So it is at least the current Unix time in microseconds, which grows faster than
-/// tokens are issued. That time is below 2^53, so JavaScript represents the tokens exactly.
+/// The floor must exceed every token issued since the backup, including those issued after an
+/// earlier restore of the same backup. The current Unix time in microseconds does, because it grows
+/// faster than tokens are issued. It is also below 2^53, so JavaScript represents the tokens
+/// exactly.
 pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
     saved_floor.max(wall_ms.saturating_mul(1000))
 }

@@ -48,8 +48,8 @@ pub struct Resource {
 }
 
 impl ResourceKind {
-    /// Returns the resource of this kind with the given name. For the internal sink that sends
-    /// changes to the second site, returns [`Resource::SITE`].
+    /// Returns the resource of this kind with the given name. For `App`, the name is ignored. For
+    /// the internal sink that sends changes to the second site, returns [`Resource::SITE`].
     pub fn named(self, name: &str) -> Resource {
         if self == Self::App {
             Resource::APP

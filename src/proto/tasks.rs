@@ -1,4 +1,5 @@
-//! Tasks: scheduled work, like cron jobs, that one machine does for the whole cluster.
+//! Tasks: scheduled work, like cron jobs. A task runs either on one machine for the whole cluster,
+//! or on each machine.
 //!
 //! A *tick* is a moment at which a task is due ([`schedule`]). A *run* is the work for one tick,
 //! and consists of one or more *attempts*. An attempt's *holder* is the node or external

@@ -223,7 +223,7 @@ impl Permits {
         self.connection_limits.total - self.connection_permits.available_permits()
     }
 
-    /// The name, the current usage and the limit of each pool that clients can fill.
+    /// The name, the current usage and the limit of the main pools that clients can fill.
     pub fn pool_usage(&self) -> [(&'static str, usize, usize); 5] {
         let connections_max = self.connection_limits.total;
         [

@@ -29,8 +29,8 @@ fn main() {
     );
 }
 
-/// Returns `RINGFORT_COMMIT` if it is set, or else the git commit of the sources. The placeholder
-/// is `debug` for a debug build, and `unknown` outside a git checkout.
+/// Returns `RINGFORT_COMMIT` if it is set. Otherwise returns `debug` for a debug build, and for
+/// other builds the git commit, or `unknown` outside a git checkout.
 fn commit_hash() -> String {
     if let Ok(commit) = env::var("RINGFORT_COMMIT") {
         return commit;

@@ -263,7 +263,8 @@ impl Caller {
         self.may(need) && self.may_access(need, bucket, AccessTarget::Key(key.as_bytes()))
     }
 
-    /// Whether this caller may access anything in a bucket, and so may see its definition.
+    /// Whether this caller may access anything in a bucket, and so may see its definition. Always
+    /// false for a device, because its rules are not consulted.
     pub fn may_access_any_key(&self, bucket: &str) -> bool {
         !self.is_limited() || self.allowed_areas.iter().any(|area| area.bucket == bucket)
     }

@@ -23,8 +23,8 @@ use ringfort_store as store;
 use std::time::Instant;
 
 const CLOCK_READ_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the clock history is saved. If the process is killed, the time since the last save
-/// counts as downtime of the machine.
+/// How often the clock history is saved. After a power cut, all the time since the last save counts
+/// as a forward jump of the clock.
 const SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 
 const TRUSTED_TIME_POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -264,8 +264,8 @@ impl Cluster {
         };
 
         // Prefix the request with this node's Raft log position, so that the receiver can detect a
-        // forked log. The current view supplies the position, and is at least as new as the view
-        // that the request was built from.
+        // forked log. The position is the current one, so it covers every log entry on which the
+        // request was based.
         let view = self.control.view();
         let body_with_history = HistoryMark::of(&view.state.sections.history, view.required_index)
             .map(|mark| mark.prepend_to(body.as_ref()));

@@ -8,7 +8,8 @@ use ringfort_config::Config;
 const OPEN_FILES_RESERVE: usize = 512;
 /// The maximum memory of one idle connection, including its TLS state and its kernel socket.
 const BYTES_PER_CONNECTION: u64 = 40 * 1024;
-/// The memory-based connection limit allows connections a third of the machine's memory.
+/// The memory-based connection limit is the number of idle connections that fit in a third of the
+/// machine's memory.
 const MEMORY_DIVISOR: u64 = 3;
 /// The memory-based connection limit is never lower than this. Earlier releases accepted this many
 /// connections even on a small machine.

@@ -42,7 +42,7 @@ const STORM_BATCH_LINES: u32 = 1000;
 /// - `loss=50` drops half of the incoming messages.
 /// - `storm=1000` logs that many lines a second.
 /// - `clock=32400` moves the wall clock ahead by that many seconds.
-/// - `age=86400` moves the clock as if that many seconds had passed, without a jump (see `age`).
+/// - `age=86400` advances both the wall clock and the uptime by that many seconds (see `age`).
 /// - `no-box` stops sending logs to peers and sampling metrics (see `spare`).
 /// - `no-seats` stops changes to the set of Raft voters (see `spare`).
 /// - `abort` and similar words make the node fail (see `fail`).

@@ -114,8 +114,8 @@ impl Default for OutcomeCounters {
 }
 
 impl OutcomeCounters {
-    /// Counts an outcome `count` times. Its labels must be constants or names that exist in the
-    /// cluster, never unchecked text from a request.
+    /// Counts an outcome `count` times, and adds its duration once. The outcome's labels must be
+    /// constants or names that exist in the cluster, never unchecked text from a request.
     pub fn add(&self, outcome: &Outcome<'_>, count: u64) {
         if count == 0 {
             return;

@@ -41,7 +41,7 @@ pub fn memory_usage(pid: u32, cgroup: Option<&MemoryCgroup>) -> Memory {
     }
 }
 
-/// A process's address space limit in bytes. `None` if there is none.
+/// A process's soft limit on address space, in bytes. `None` if it is unlimited or unreadable.
 pub fn address_space_limit(pid: u32) -> Option<u64> {
     match process(pid)?.limits().ok()?.max_address_space.soft_limit {
         LimitValue::Value(bytes) => Some(bytes),
@@ -146,7 +146,8 @@ pub fn is_stopped(pid: u32) -> bool {
     matches!(state, Some('T' | 't'))
 }
 
-/// The threads of a process: name, state, and what each waits for in the kernel.
+/// Describes up to `CRASH_LIST_ENTRIES_MAX` threads of a process: id, name, state, and the kernel
+/// function in which each waits.
 pub fn describe_threads(pid: u32) -> Vec<String> {
     let Some(tasks) = process(pid).and_then(|process| process.tasks().ok()) else {
         return Vec::new();

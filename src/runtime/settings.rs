@@ -87,7 +87,7 @@ pub struct Settings {
     pub local_backups: Option<Schedule>,
     /// The interval of automatic backups. It is set even if `local_backups` is `None`.
     pub backup_interval: Duration,
-    /// The time between two increments of an automatic backup. `None` if increments are off.
+    /// The interval of automatic incremental backups. `None` if they are off.
     pub backup_increment_interval: Option<Duration>,
     /// The size limit of the default backup directory.
     pub backup_space_limit: DiskShare,
@@ -353,8 +353,8 @@ fn compute_settings(
 ) -> Settings {
     let config = machine.effective.with_cluster_settings(cluster_settings);
     let vendor_server = |key, url: String| {
-        // For a URL from the machine's own file, ignore a cluster-wide proxy or CA setting with
-        // which an admin could intercept a secret in that URL.
+        // A URL in the machine's own file may contain a secret. Ignore a cluster-wide proxy or CA
+        // setting if an admin could use it to intercept that secret.
         let is_from_machine_file = !config.is_set_by_cluster(key);
         let is_ignored = |proxy_or_ca_key: &&str| {
             is_from_machine_file

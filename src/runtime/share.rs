@@ -440,8 +440,8 @@ impl Share {
         ))
     }
 
-    /// Counts one request against a device's rate limit, and stores the current limits of its
-    /// fleet. If the rate is exceeded, the error holds the seconds to wait.
+    /// Stores the owner's current rate limit and write quota, and counts one request against the
+    /// rate limit. If the rate is exceeded, the error holds the seconds to wait.
     pub fn admit_request(&self, requests_per_s: u32, bytes_per_hour: u64) -> Result<(), u64> {
         let mut limiters = self.limiters.lock();
 
@@ -508,7 +508,8 @@ impl Share {
         self.charge_quota((bytes + WRITE_OVERHEAD_BYTES) as u64)
     }
 
-    /// Charges additional bytes of an admitted write to the write quota.
+    /// Charges additional bytes of an admitted write to the write quota. Fails if the quota is used
+    /// up.
     pub fn charge_quota(self: &Arc<Self>, bytes: u64) -> Result<(), NodeError> {
         let mut limiters = self.limiters.lock();
         let bytes_per_hour = limiters.bytes_per_hour;

@@ -68,9 +68,9 @@ pub struct VendorServer {
     /// The CA certificates that verify the server, as PEM text or a file path. `None` uses the
     /// system's trust store.
     pub ca_certificates: Option<String>,
-    /// The name of a cluster-wide proxy or CA setting that is ignored for this server, because an
-    /// admin could use it to intercept the secret in `url`. Only set for a `url` from the machine's
-    /// local configuration.
+    /// The name of the cluster-wide proxy or CA setting that is ignored for this server, if any. If
+    /// `url` comes from the machine's own configuration and contains a secret, a cluster admin
+    /// could otherwise use that setting to intercept the secret.
     pub ignored_setting: Option<&'static str>,
 }
 

@@ -1,10 +1,9 @@
-//! Spawns tasks, gives each a name, and records statistics about them. This crate and the crates
-//! that depend on it spawn all their async tasks through this module. A panic is logged with the
-//! task's name and does not affect other tasks.
+//! Spawns tasks, gives each a name, and records statistics about them in `base::tasks`. This crate
+//! and the crates that depend on it spawn all their async tasks through this module.
 //!
-//! [`spawn_supervised`] restarts a long-lived task after a panic. The process exits if such a task
-//! panics too often, or if a [`spawn_vital`] task panics at all. A separate supervisor process then
-//! restarts the node. The statistics are stored in `base::tasks`.
+//! A panic is logged with the task's name, and normally ends only that task. [`spawn_supervised`]
+//! restarts a long-lived task after a panic. The process exits if such a task panics too often, or
+//! if a [`spawn_vital`] task panics at all. A separate supervisor process then restarts the node.
 
 use std::fmt::Display;
 use std::future::Future;

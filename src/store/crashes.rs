@@ -51,9 +51,11 @@ impl CrashReportDir {
         self.dir.join(format!("{}.{extension}", id.as_str()))
     }
 
-    /// Stores a report. To make room, removes the oldest reports of the same node. If the report is
-    /// already stored, replaces it only if the new version has a higher repeat count. Fails with
-    /// `QuotaExceeded` if too many nodes have reports.
+    /// Stores a report, and removes the oldest reports of the same node to make room. A report that
+    /// is already stored is replaced only by a version with a higher repeat count.
+    ///
+    /// Fails with `QuotaExceeded` if the number of nodes with reports would exceed
+    /// `CRASH_NODES_MAX`.
     pub fn store(&self, report: &Report) -> io::Result<()> {
         let path = self.path(&report.id, REPORT_EXTENSION);
         if path.exists() {

@@ -111,7 +111,7 @@ impl DataDir {
 }
 
 /// Checks that this process may trust an existing data directory, and denies other users access to
-/// it.
+/// it. A root-owned volume keeps its permissions, because this process cannot change them.
 pub fn verify_and_restrict(dir: &Path) -> Result<(), DataDirError> {
     refuse_root_in_foreign_dir(dir)?;
     let metadata = fs::metadata(dir).map_err(|source| DataDirError::Io {

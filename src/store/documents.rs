@@ -17,9 +17,9 @@ const CHECKSUM_TAG: &[u8] = b"served documents";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct ServedWatermark {
-    /// The cluster's count of seal resets when this watermark was written. The *seal* is the time
-    /// up to which the history of documents is final. If an admin resets it again, this watermark
-    /// becomes invalid.
+    /// How many times an admin had reset the cluster's *seal* when this watermark was written. The
+    /// seal is the time up to which the history of documents is final. A later reset invalidates
+    /// the watermark.
     pub seal_reset_count: u64,
     /// The effective time of the newest version that this node has served.
     pub effective_from_ms: u64,

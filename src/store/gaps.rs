@@ -1,12 +1,11 @@
-//! Tracks *gaps*: ranges of keys that the storage index may have lost. Reads of those keys fail
-//! with `corrupt` until they have been copied back from other replicas, or an operator has accepted
-//! the loss. All other keys are served as usual.
+//! Tracks *gaps*: ranges of keys that the storage index may have lost. Reading a key in a gap fails
+//! with `corrupt` if the key is absent or its value may be outdated. A gap stays open until its
+//! keys have been copied back from other replicas, or an operator has accepted the loss.
 //!
-//! When a table of the index's LSM tree is damaged, only the key range of the lost data is known at
-//! first. A gap for such a range is *unverified*. The *scrub*, a background check of all stored
-//! data, narrows the gap later. The scrub compares the stored keys with the partition's *summary*:
-//! Merkle trees and key counts of everything that was written. Only the buckets and Merkle leaves
-//! that differ remain in the gap.
+//! When a table of the index's LSM tree is damaged, its whole lost key range becomes an
+//! *unverified* gap. The background scrub later compares the stored keys with the partition's
+//! *summary*, which holds Merkle trees and key counts of everything that was written. It narrows
+//! the gap to the buckets and Merkle leaves that differ.
 //!
 //! ```text
 //! index/unreadable.json = {"ranges": [[from, to], …], "gaps": the checksummed list of gaps}

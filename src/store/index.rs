@@ -92,7 +92,7 @@ pub trait Index: Send + Sync + 'static {
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         self.get_shared(key)
     }
-    /// Applies changes in order. They are visible at once and become durable later.
+    /// Applies changes in order. They are visible immediately, and become durable later.
     fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError>;
     /// Stores one checksummed object, or removes the key if `object` is `None`.
     fn apply_one(&self, key: &[u8], object: Option<&[u8]>) -> Result<(), IndexError> {

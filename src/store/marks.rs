@@ -30,8 +30,8 @@ const CHECKSUM_TAG: &[u8] = b"marks";
 pub struct Marks {
     /// The version of the adopted layout. This node refuses requests that carry an older version.
     pub adopted_layout_version: u64,
-    /// The partitions whose data this node has merged from other owners. Each maps to the version
-    /// of the layout that introduced the set of owners for which the merge was done.
+    /// The partitions whose data this node has merged from other owners. A merge is done for one
+    /// list of owners, and the value is the layout version that introduced that list.
     pub merged_partitions: BTreeMap<PartitionId, u64>,
     /// Identifies the node's latest run, and rises with every start. It is the wall-clock time in
     /// milliseconds, or the previous value plus one if that is higher.

@@ -81,7 +81,7 @@ pub struct DurabilityFile {
 }
 
 /// Reads a stopped node's state without changing it. Returns `None` if the file is missing or
-/// damaged. The node then queries its peers at its next start.
+/// damaged.
 pub fn read(dir: &Path) -> io::Result<Option<DurabilityState>> {
     match fs::read(dir.join(FILE_NAME)) {
         Ok(bytes) => Ok(codec::decode_checked(VERSION, CHECKSUM_TAG, &bytes).ok()),

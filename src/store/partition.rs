@@ -454,9 +454,10 @@ impl<D: Disk, I: Index> Store<D, I> {
                 return Ok((self.barrier_unless_durable(&partition, key)?, output));
             }
             // A blocked actor must not write, because `old_object` may lack a write that the
-            // journal refused. This check has no race: a refusal blocks the actor before it removes
-            // the write from the overlay, and `old_object` was read under the lock that is still
-            // held.
+            // journal refused.
+            //
+            // The check cannot miss such a refusal. The actor is blocked before the refused write
+            // leaves the overlay, and the partition has been locked since `old_object` was read.
             Decision::Store(..) | Decision::LogAndStore(..)
                 if origin == Origin::Local && self.is_actor_blocked() =>
             {

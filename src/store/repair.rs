@@ -240,8 +240,8 @@ fn remove_keys(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns the position of the index in `index_dir`: the first journal group that it may lack. The
-/// returned `bool` is true if the saved summaries match the index exactly.
+/// Returns the first journal group that the index in `index_dir` may lack, or `None` if the index
+/// records no position. Also returns whether the saved summaries match the index exactly.
 fn position_of_index(
     index_dir: &Path,
     checkpoint_group: Option<u64>,

@@ -41,8 +41,9 @@ impl WatchedDirs {
     /// The first watched directory that is missing or was replaced. A directory that cannot be
     /// checked counts as present.
     ///
-    /// A missing journal (write-ahead log) directory is the exception. Startup treats it like
-    /// missing journal files, so it is left to [`WatchedFiles`], which reports those files.
+    /// The journal (write-ahead log) directory is reported only if it was replaced. If it is
+    /// missing, [`WatchedFiles`] reports its files instead, because startup treats a missing
+    /// journal directory like missing journal files.
     pub fn first_lost(&self, data_dir: &Path) -> Option<PathBuf> {
         for (name, recorded_id) in &self.0 {
             let path = data_dir.join(name);

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::Path;
 
-/// Writes are refused when fewer inodes than this are free, or fewer than a tenth of all inodes if
-/// that is less. The reserve is for the hundreds of files that a node creates itself: journal
-/// segments, compaction tables, log segments and crash reports.
+/// Writes are refused when fewer inodes than this are free. The reserve is for the hundreds of
+/// files that a node creates itself: journal segments, compaction tables, log segments and crash
+/// reports. On a small file system, the reserve is capped at a tenth of all inodes.
 const INODE_RESERVE: u64 = 512;
 /// The storage index (an LSM tree) stops checkpointing below this many free inodes, because a
 /// checkpoint creates several files. The threshold is below `INODE_RESERVE` so that checkpoints can

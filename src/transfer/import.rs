@@ -150,7 +150,7 @@ pub struct Imports {
     pub permits: Arc<Permits>,
 }
 
-/// A file that passed the first pass. Nothing has changed yet.
+/// A file that passed the first pass. No bucket has been created or written yet.
 pub struct ScannedFile {
     options: ImportOptions,
     file: File,
@@ -255,8 +255,8 @@ impl Imports {
         // access was revoked.
         self.control.recheck_access(caller)?;
         let mut scanned_file = self.scan_file(file?, options).await?;
-        // Free the key digests. Only a mirror needs them. A mirror is a scheduled import that also
-        // deletes the keys that its file lacks.
+        // Free the key digests. Only a mirror (a scheduled import that deletes the keys missing
+        // from its file) needs them.
         drop(scanned_file.take_file_keys());
 
         // Check again that the bucket is writable. A mirror may have started to use the bucket
@@ -773,8 +773,8 @@ pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
     file.rewind()?;
     let decompressed =
         compressed::ImportLimit::for_file_size(file.metadata()?.len()).gunzip_reader(file)?;
-    // Treat any error as invalid text, even an error unrelated to the encoding. No detail is lost:
-    // the import later reads the file again, and reports the same error.
+    // An error that is unrelated to the encoding also counts as invalid text. The import reports
+    // that error later, when it reads the file again.
     Ok(text::TextReader::open(decompressed, None)
         .and_then(|mut text| io::copy(&mut text, &mut io::sink()))
         .is_ok())

@@ -336,9 +336,9 @@ impl TrustService {
         ca_sha256: [u8; 32],
     ) -> DiagnosisResponse {
         let state = self.control.state();
-        // Requiring the replacement to be in the local state makes the membership check safe even
-        // if that state is stale. Raft entries apply in order, so a state that has the replacement
-        // also has every removal that preceded it.
+        // A node that was removed before the replacement began must not get the key, even if the
+        // local state is stale. Raft entries apply in order, so a state that contains the
+        // replacement also contains that removal.
         let is_current =
             latest_replacement(&state).is_some_and(|current| current.authority_hash == ca_sha256);
         if !is_current || state.member(requester).is_none() {

@@ -221,7 +221,7 @@ impl Access {
         })
     }
 
-    /// Checks that the password is strong enough, and hashes it.
+    /// Hashes a new password. Fails if it is too weak, or if the user has single sign-on.
     pub(crate) async fn hash_new_password(
         &self,
         name: &str,

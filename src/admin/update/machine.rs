@@ -246,10 +246,10 @@ impl UpgradeService {
             RolloutAction::Fetch => {}
             RolloutAction::Report(MachineProgress::Ready) => {
                 self.update_slots(|slots| slots.last_failure = None).await?;
-                // The incoming release may refuse an old launcher, so upgrade the launcher to the
-                // running release before the preflight check. This is allowed only if the running
-                // release has settled, that is, can no longer be rolled back. Starting a new
-                // upgrade settles it.
+                // The new release may refuse an old launcher. So before the preflight check,
+                // replace the launcher with the running release's launcher. Do so only if the
+                // running release can no longer be rolled back (`has_settled`), which is the case
+                // once a new upgrade has started.
                 let launcher_version = if state.upgrade.has_settled(release::own()) {
                     self.program.take_over_launcher().await?
                 } else {
@@ -572,8 +572,8 @@ impl UpgradeService {
         let program = slots::program_path(self.disk.dir(), release);
         if release == launcher_version || !program.exists() {
             // The launcher's own release needs no check, because it has already run on this
-            // machine. It always starts from the launcher's executable, even if a refused upload
-            // has left a slot with the same version.
+            // machine. A refused upload may have left a slot with that version, but the launcher
+            // never runs that slot.
             return Ok(());
         }
 

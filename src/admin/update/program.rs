@@ -45,7 +45,7 @@ const INSTALL_FAILURE_PATH: &str = "/run/ringfort-update/failure";
 /// The first release whose launcher lets a newer launcher take over.
 const FIRST_RELEASE_WITH_TAKEOVER: &str = "0.6.0";
 
-/// The operation that error messages name when this upgrade fails.
+/// The name of this upgrade in error messages.
 const UPGRADE_ACTIVITY: &str = "updating the installed program";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -304,7 +304,8 @@ fn manual_install_advice() -> String {
     }
 }
 
-/// Whether this service was set up by `ringfort install` or by the Debian package.
+/// Whether `path` is where `ringfort install` or the Debian package puts the program, and this
+/// process runs in the systemd service that they set up.
 fn is_installed_by_root(path: &Path) -> bool {
     let runtime_directory = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
     [program::INSTALLED_PATH, program::PACKAGED_PATH]

@@ -103,10 +103,10 @@ pub struct MethodCall {
     )]
     #[schemars(with = "Value")]
     pub argument: Option<Box<RawValue>>,
-    /// An idempotency key. If the same caller repeats a call with the same method and key, the
-    /// method does not run again, and the first call's result is returned. A repeat with a
-    /// different argument fails with 409, unless the key identifies the queue job that makes the
-    /// call.
+    /// An idempotency key. If the same caller repeats a call with the same method and key, it gets
+    /// the first call's result, and the method does not run again. A repeat with a different
+    /// argument fails with 409. The arguments are not compared if a queue job makes the call and
+    /// the key contains the job's id.
     #[serde(rename = "once")]
     pub idempotency_key: Option<String>,
 }

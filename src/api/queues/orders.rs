@@ -205,9 +205,9 @@ async fn run_job_command(
     parameter::parse(&parts.uri, &[])?;
     let selection = body::read_json(&node, &parts.headers, body).await?;
 
-    // `JobRun` is present if the deployed app sends this request while running a job. A retried job
-    // normally replays its idempotent enqueue requests from saved results. That must stop after a
-    // cancellation, which frees the cancelled jobs' idempotency keys for new jobs.
+    // If the deployed app sends this request while running a job, record the cancellation in the
+    // `JobRun`. Cancelling frees idempotency keys, so the run's later enqueue requests must create
+    // new jobs instead of replaying saved results.
     if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
         && command == JobCommand::Cancel
     {

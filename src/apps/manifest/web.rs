@@ -1,5 +1,6 @@
 //! The `[web]` table of the app's manifest (`app.toml`), and the access rules for the app's URL
-//! paths. The app's HTTP handler serves the paths under `/app`. All other paths are static files.
+//! paths. The app's HTTP handler serves the paths under `/app`. All other paths are static files,
+//! except those under `RESERVED_PREFIX`.
 
 use std::borrow::Cow;
 

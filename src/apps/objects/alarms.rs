@@ -35,8 +35,8 @@ const ID_PAGE_SIZE: usize = 1000;
 /// If a timer is overdue by more than this, the node raises the alarm `AppBehind`, which reports
 /// that the app's work is delayed.
 const TIMER_LAG_ALARM_MS: u64 = 60_000;
-/// The grace period before the `AppBehind` alarm is raised, so that a cluster can catch up on
-/// overdue timers after a long downtime.
+/// How long the timers must stay overdue before `AppBehind` is raised. This gives a cluster time to
+/// catch up after a long downtime.
 const ALARM_GRACE_MS: u64 = 30_000;
 
 /// The number of objects with a raised alarm, by class and alarm name.

@@ -64,9 +64,9 @@ impl Objects {
         Ok(value.and_then(|value| Some((value.live_value(0)?.1.clone(), etag(value.dot)))))
     }
 
-    /// Writes the object's archive and returns its new ETag. Returns `None` if the write fails. The
-    /// idempotency keys then stay in the object's row, and the object's next call retries the
-    /// write.
+    /// Writes the object's archive and returns its new ETag. Returns `None` if the write fails, or
+    /// if the archive bucket does not exist yet. The idempotency keys then stay in the object's
+    /// row, and the object's next call retries the write.
     pub(super) async fn write_archive(
         &self,
         object: &ResolvedObject,

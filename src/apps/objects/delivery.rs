@@ -28,8 +28,9 @@ use ringfort_runtime::join::join_all;
 /// The maximum number of attempts to write a put whose key is changed concurrently. After the last
 /// attempt, the put stays in the object's row for a later delivery.
 const PUT_ATTEMPTS_MAX: usize = 8;
-/// The delay between delivery attempts while a single bucket is being restored from a backup. It
-/// does not grow with the restore's duration, because such a restore records no start time.
+/// The delay between delivery attempts while a single bucket is being restored from a backup. It is
+/// fixed because such a restore, unlike a full one, records no start time from which to derive a
+/// backoff.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The value of a put is not valid Base64.
@@ -146,9 +147,9 @@ impl Objects {
         } = put;
         let manifest = &object.package.manifest;
 
-        // A client with write access to an object's row could forge puts in it. So deliver only to
-        // buckets that the running version may write to, or that an earlier version could write to
-        // (`writable_buckets`).
+        // A client with write access to an object's row could forge puts in it, so check each
+        // target against the app's manifest. A bucket that the manifest no longer lists is allowed
+        // if an earlier version of the app could write to it.
         let is_allowed = if !manifest.buckets.contains_key(bucket) {
             self.control
                 .state()

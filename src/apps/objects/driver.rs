@@ -269,10 +269,9 @@ impl Objects {
                         step = TurnStep::Read;
                         continue;
                     };
-                    // During a pause of this process, later calls may have run on another node.
-                    // This call must not commit after them, so drop it while it has had no effect.
-                    // The conditional write is not enough, because those calls may have left the
-                    // row unchanged.
+                    // If this process was paused, later calls may have run on another node. Fail
+                    // this call, so that it cannot commit after them. The conditional write alone
+                    // would not prevent that, because those calls may have left the row unchanged.
                     if self.was_paused_since_arrival(call, received_at) {
                         return Err(unavailable_error("its machine was frozen"));
                     }
@@ -654,9 +653,9 @@ impl Objects {
             WriteOptions::default(),
         )?;
 
-        // Refuse the write for a full change log only while the call's response is undecided. Later
-        // writes only record a failure or the delivery of puts. Refusing those would cause the puts
-        // to be delivered again and again.
+        // A full change log blocks only the write that decides the call's response. Later writes
+        // just record a failure or delivered puts. If those were refused, the puts would be
+        // delivered again and again.
         if !turn.is_response_decided() {
             self.kv.check_key_log_not_full(&object.key)?;
         }

@@ -53,8 +53,9 @@ impl Objects {
 
     pub(super) async fn fire_timer(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
-        // All timer runs of an object count as one sender. If only one sender fails while others
-        // succeed, the app is not rolled back, so a single faulty object cannot force a rollback.
+        // Give all timer calls of an object the same sender id, so that one faulty object cannot
+        // force a rollback of the app. Failed calls cause no rollback if they all have one sender
+        // while other senders succeed.
         let sender_id = Some(checksum::sha256_u64(&[key.as_bytes()]));
         let call = Arc::new(ObjectCall {
             class,

@@ -1,4 +1,10 @@
-//! Finds the backup chains on all machines and in S3, and the moments that they can restore.
+//! Finds the backup chains on all machines and in S3, and the times to which they can restore.
+//!
+//! - A *chain* is a full backup (its *base*) followed by incremental backups (*increments*).
+//! - A *moment* is the snapshot time of a base or an increment.
+//! - A chain is *active* while it gets new increments. The cluster's control state then holds its
+//!   *tip*, which records the chain's newest moment.
+//! - The *clock epoch* counts how often the clock was set back before a chain began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,9 +32,11 @@ use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// The name of a base has a machine's own time, which may be this far ahead of the base's moment.
+/// How much later than a base's moment the time in its file name may be. The name uses the local
+/// clock of one machine.
 const NAME_TIME_SLACK_MS: u64 = 300_000;
-/// A moment is looked for in this many chains before it. Chains overlap while a base is written.
+/// The maximum number of chains that are compared to find a restore point. One is not enough,
+/// because the previous chain still gets increments while a new base is written.
 const CANDIDATE_CHAINS_MAX: usize = 3;
 const BUFFERED_CHUNKS_MAX: usize = 4;
 
@@ -78,7 +86,7 @@ impl std::str::FromStr for BackupPlace {
     }
 }
 
-/// A period in which the backups of one cluster can be restored to the minute.
+/// A period that one cluster's backups cover. The data can be restored to any minute of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RestorableSpan {
     pub place: BackupPlace,
@@ -92,7 +100,7 @@ pub struct RestorableSpan {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RestorableSpans {
     pub spans: Vec<RestorableSpan>,
-    /// The machines that did not respond, and why S3 could not be read.
+    /// One error message for each machine or S3 store whose backups could not be listed.
     pub notes: Vec<String>,
 }
 
@@ -131,7 +139,7 @@ pub(crate) struct ChainFile {
 
 /// A damaged or missing file of a chain.
 pub(crate) struct ChainFault {
-    /// The chain restores no time after this one. It is 0 if the base is affected.
+    /// The latest time to which the chain can still be restored, or 0 if the base is affected.
     pub intact_until_ms: u64,
     pub description: String,
 }
@@ -151,11 +159,12 @@ struct Candidate<'b> {
     moment_ms: u64,
     clock_epoch: u32,
     files: Result<Vec<ChainFile>, Gap>,
-    /// Whether the chain still takes increments.
+    /// Whether the chain still gets new increments.
     is_active: bool,
 }
 
-/// Which backups a restore may use. `None` allows any.
+/// Restricts the backups that a restore may use. If `place` is `None`, both places are searched. If
+/// `cluster` is `None`, `choose_cluster` picks the cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Origin {
     pub place: Option<BackupPlace>,
@@ -267,7 +276,8 @@ impl Backups {
         }
     }
 
-    /// This machine's own chains of this cluster, or all of this cluster's in S3.
+    /// This cluster's bases at `destination`. In a directory, only the bases that this machine
+    /// wrote are included.
     pub(super) async fn own_bases(&self, destination: Destination) -> Result<Vec<Base>, NodeError> {
         let identity = &self.cluster.identity;
         let mut bases = match destination {
@@ -311,8 +321,8 @@ impl Backups {
             .collect())
     }
 
-    /// The bases of each cluster in each place, the newest first. Also returns what could not be
-    /// listed.
+    /// Returns the bases, grouped by cluster and place, the newest first. Also returns a note for
+    /// each machine or S3 store that could not be listed.
     async fn all_bases(
         &self,
         place: Option<BackupPlace>,
@@ -332,7 +342,8 @@ impl Backups {
                     .map(|it| format!("{}: {}", it.machine, it.why)),
             );
 
-            // Machines may share a directory. Read such a chain here, and not through a peer.
+            // Machines may share a directory, and so list the same base. Put this machine first, so
+            // that such a base is read locally and not through a peer.
             sort::by_key(&mut machines, |machine| {
                 machine.node != self.cluster.identity.node
             });
@@ -463,8 +474,9 @@ impl Backups {
         RestorableSpans { spans, notes }
     }
 
-    /// The periods that the chains of `bases` cannot restore. The bases must be all those of one
-    /// cluster in one place. `None` for another cluster, whose history is unknown here.
+    /// The periods that the chains of `bases` cannot restore. `bases` must hold all bases of one
+    /// cluster in one place. Returns `None` if no backup history is recorded for them, as for the
+    /// bases of another cluster.
     fn holes_among(&self, bases: &[Base]) -> Option<Vec<Range<u64>>> {
         let base = bases.first()?;
         if base.file.cluster != self.cluster.identity.cluster.to_string() {
@@ -481,8 +493,11 @@ impl Backups {
         Some(history.holes(|name| names.contains(name), interval.unwrap_or_default()))
     }
 
-    /// Whether the chains of the newest clock epoch are known to have saved `at_ms`. If so, a file of
-    /// an earlier epoch that is dated closer to `at_ms` has a wrong date.
+    /// Whether a restore to `at_ms` should prefer the chains of the newest clock epoch. A file of
+    /// an earlier epoch may be dated closer to `at_ms`, but only because the clock was wrong.
+    ///
+    /// True if the backup history has no hole at `at_ms`. Without a history, true if `at_ms` is
+    /// about now or later.
     fn is_in_newest_epoch(&self, bases: &[Base], at_ms: u64) -> bool {
         match self.holes_among(bases) {
             Some(holes) => !holes.iter().any(|hole| hole.contains(&at_ms)),
@@ -503,7 +518,8 @@ impl Backups {
             .await?;
         let from_ms = oldest_chain.map_or(newest_chain.base_ms, |(_, chain)| chain.base_ms);
 
-        // While nothing changes, a chain gets no files. Its last file then restores all later times.
+        // No increment is written while no data changes. So the last file of an active chain covers
+        // all times up to the chain's `current_at_ms`.
         let last_ms = newest_chain.intact_until(u64::MAX);
         let state = self.control.state();
         let mut active_chains = state.sections.backup_chains.by_id.values();
@@ -518,16 +534,19 @@ impl Backups {
         )))
     }
 
-    /// Finds the newest moment that is not after `at_ms`. Refuses if that moment lies behind a gap
-    /// or before a backup without a chain, so that a restore never goes back further than the caller
-    /// expects.
+    /// Finds the newest moment at or before `at_ms`. Rather than restore older data than the caller
+    /// expects, it fails in these cases:
+    /// - An increment that the moment builds on is missing.
+    /// - The moment's chain is not active, and a full backup without a chain lies between the
+    ///   moment and `at_ms`.
     pub(crate) async fn find_restore_point(
         &self,
         at_ms: u64,
         origin: &Origin,
         is_whole_restore: bool,
     ) -> Result<RestorePoint, NodeError> {
-        // Read the tips before the listings, so that the listings must have each tip's file.
+        // Read the tips before listing the files. In the opposite order, an increment written in
+        // between would appear to be missing.
         let state = self.control.state();
         let (mut groups, notes) = self.all_bases(origin.place).await;
         let clusters = groups.keys().map(|(cluster, _)| cluster).collect();
@@ -581,8 +600,9 @@ impl Backups {
         })
     }
 
-    /// The newest moment up to `at_ms` among the bases of one place, which are given newest first.
-    /// Adds the bases that it passes over for lack of a chain to `chainless_bases`.
+    /// Finds the newest moment at or before `at_ms` in the chains of `bases`, which must be in one
+    /// place and sorted newest first. Bases without a chain are skipped and added to
+    /// `chainless_bases`.
     async fn best_candidate<'b>(
         &self,
         bases: &'b [Base],
@@ -605,7 +625,8 @@ impl Backups {
                 continue;
             };
 
-            // The tip shows a gap at the end of the chain, which no later file would show.
+            // If the chain's last increments are missing, the listing cannot reveal that. So use
+            // the tip's moment if it is newer, and `files_for` then reports the gap.
             let mut tips = chains.by_id.values().filter_map(|it| it.tip.as_ref());
             let tip = tips.find(|tip| tip.base_name == base.file.name);
             let tip_ms = tip
@@ -620,7 +641,7 @@ impl Backups {
                 is_active: tip.is_some(),
             };
 
-            // An earlier chain has nothing newer than the active chain's increments.
+            // No older chain has anything newer than the active chain's increments, so stop here.
             if prefers_newest_epoch
                 && candidate.is_active
                 && (moment_ms > chain.base_ms || tip_ms.is_some())
@@ -638,8 +659,13 @@ impl Backups {
         Ok(candidates.into_iter().rev().max_by_key(rank))
     }
 
-    /// The cluster whose backups are restored, unless `origin` names one. Only an empty cluster takes
-    /// another cluster's backups unasked, and only if it has none of its own.
+    /// Chooses whose backups to restore, among the `clusters` that have backups. The first rule
+    /// that applies decides:
+    /// - If `origin` names a cluster, choose it.
+    /// - If this cluster is empty and exactly one cluster has backups, choose that one.
+    /// - If only other clusters have backups, fail so that the user chooses. Do the same if a whole
+    ///   restore into an empty cluster finds the backups of several clusters.
+    /// - Choose this cluster.
     fn choose_cluster(
         &self,
         clusters: BTreeSet<&String>,

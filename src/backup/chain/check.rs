@@ -1,8 +1,9 @@
-//! Verifies the files of backup chains against their checksums, at a limited rate. A damaged or
-//! missing file raises an alarm. If it belongs to the active chain, a new base follows.
+//! Verifies the files of backup chains against their checksums, at a limited rate. A *chain* is a
+//! full backup (its *base*) followed by incremental backups. A damaged or missing file raises an
+//! alarm. If its chain is still being extended (the *active* chain), a new base is made.
 //!
-//! New files are verified soon after they were written. All files are verified again in each backup
-//! interval, or in every seventh in S3, where downloads cost money.
+//! New files are verified soon after they are written. All files are verified again once per backup
+//! interval. In S3, where downloads cost money, that happens only every seventh interval.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use ringfort_proto::control::chains::{ChainCommand, Destination, Tip};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 
-/// A round of checks runs after this many intervals of increments.
+/// The time between two rounds of checks, as a multiple of the time between two increments.
 const INCREMENTS_PER_ROUND: u32 = 10;
 const S3_INTERVALS_PER_FULL_CHECK: u32 = 7;
 /// The check pauses after each MiB, so that it reads at most 16 MiB a second.
@@ -26,7 +27,7 @@ const PAUSE_PER_MIB: Duration = Duration::from_micros(62_500);
 /// How long the alarm stays after the damage was last found.
 const ALARM_DURATION: Duration = Duration::from_hours(24);
 
-/// How far the check of one destination has come.
+/// The progress of the checks, for each backup destination.
 #[derive(Default)]
 pub struct CheckProgress(BTreeMap<Destination, Checked>);
 
@@ -39,7 +40,7 @@ struct Checked {
 }
 
 impl Backups {
-    /// The description of the damage that was found last, if that was within a day.
+    /// Describes the most recently found damage. `None` if none was found within `ALARM_DURATION`.
     pub(crate) fn recent_damage(&self) -> Option<String> {
         let state = self.control.state();
         let histories = state.sections.backup_histories.values();
@@ -75,8 +76,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Records that a chain is intact up to `until_ms`. This clears its damage if an admin has put the
-    /// files back.
+    /// Clears a chain's recorded damage if the chain has now been verified past it, up to
+    /// `until_ms`. This happens when an admin puts the files back.
     async fn report_intact(&self, base: &Base, until_ms: u64) -> Result<(), NodeError> {
         let (destination, base_name) = (base.place().destination(), base.file.name.clone());
         let state = self.control.state();
@@ -161,12 +162,14 @@ impl Backups {
             None => false,
         };
 
-        // After a change of the settings, the chain is not where this node has looked.
+        // If the backup settings have changed since the chain began, `bases` may come from another
+        // location. The chain's absence there is not damage.
         if self.chain_settings_digest(destination) != Some(tip.settings_digest) {
             return Ok(());
         }
 
-        // The chain may have been replaced and pruned since `tip` was read.
+        // Report a missing chain only if it is still active. It may have been replaced and pruned
+        // since `tip` was read.
         let state = self.control.state();
         let mut tips = state
             .sections
@@ -189,8 +192,9 @@ impl Backups {
         Ok(())
     }
 
-    /// Checks that a chain reaches `newest_ms`, or else its newest file, and verifies its files that
-    /// are newer than `since_ms`. Returns false if the base has no chain.
+    /// Checks that no file of a chain is missing up to `newest_ms` (by default, up to its newest
+    /// file). Verifies the checksums of the files newer than `since_ms`. Returns false if `base`
+    /// has no chain.
     async fn check_chain(
         self: &Arc<Self>,
         base: &Base,
@@ -270,7 +274,8 @@ impl Worker<CheckProgress> for Backups {
         let round_interval = interval * INCREMENTS_PER_ROUND;
 
         for destination in [Destination::Directory, Destination::S3] {
-            // After a start, the files that the previous process has verified are not read again.
+            // After a restart, assume that the previous process verified all files that are older
+            // than one round.
             let now_ms = self.cluster.latest_time_ms();
             let checked = progress.entry(destination).or_insert_with(|| Checked {
                 files_until_ms: now_ms.saturating_sub(time::millis(round_interval)),

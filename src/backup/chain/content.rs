@@ -1,4 +1,5 @@
-//! Writes the lines of an increment. The module `format` describes them.
+//! Writes an increment: an incremental backup with the changes since the previous backup of its
+//! chain. A chain is a full backup followed by increments. The module `format` describes the lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,9 +33,10 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::export;
 use ringfort_transfer::import::exported::{self, JsonWhitespace};
 
-/// The most files whose saved versions a writer remembers.
+/// The number of entries at which `Saved::files` is cleared. It is checked once per batch of files.
 const REMEMBERED_FILES_MAX: usize = 4096;
-/// Records with strong fields are read this many at a time, because each may be large.
+/// Records with strong (linearizable) fields are read this many at a time, because each may be
+/// large.
 const JOINED_KEYS_MAX: usize = 32;
 
 /// Everything in a backup that comes from the control state.
@@ -89,28 +91,30 @@ impl Definitions {
     }
 }
 
-/// What a writer remembers of its previous increments, so as not to save it again. Forgetting it
-/// only costs space.
+/// A record of what this node's previous increments have saved, so that nothing is saved twice.
+/// Losing the record only makes the next increments larger.
 #[derive(Default)]
 pub(super) struct Saved {
     part_digests: BTreeMap<Part, u64>,
-    /// The saved versions of files. A file's row also changes when an upload begins or is cleaned
-    /// up.
+    /// The upload that was last saved for each file. A changed row need not mean new content,
+    /// because the row also changes when an upload begins or is cleaned up.
     files: BTreeMap<IndexKey, UploadId>,
 }
 
 /// How the changed keys of a stored bucket are saved.
 enum Role<'s> {
-    /// As values in this section of this bucket.
+    /// As values of the given bucket, in the given section of its backup.
     Values(&'s str, &'s Bucket, Section),
-    /// As records that join a `map` bucket with the bucket of its strong fields.
+    /// As whole records of a `map` bucket, joined with their separately stored strong fields.
     Joined(&'s str, &'s Bucket),
     Files(&'s str),
     /// As the undelivered changes of sinks.
     ChangeLog,
 }
 
-/// The roles of the buckets that the chain already holds, and of their internal buckets.
+/// Returns the role of each stored bucket whose changed keys must be saved. These are the buckets
+/// whose values the chain already holds, their internal buckets, and the change logs of all
+/// `buckets`.
 fn roles<'s>(
     state: &'s State,
     buckets: &'s [PlannedBucket],
@@ -158,7 +162,7 @@ pub(super) struct Content<'c> {
     pub lines: Lines,
 }
 
-/// The lines that are not compressed yet, and what the earlier lines imply.
+/// A buffer of lines that are not compressed yet, and the state of the output so far.
 #[derive(Default)]
 pub(super) struct Lines {
     text: Vec<u8>,
@@ -209,8 +213,8 @@ impl Lines {
 }
 
 impl Content<'_> {
-    /// Writes everything that the chain lacks. The stream stays empty if that is nothing, and
-    /// otherwise begins with an empty chunk.
+    /// Writes all changes since the chain's `tip` to the output stream. If there are none, sends
+    /// nothing. Otherwise the first chunk is empty, and signals that an increment follows.
     pub async fn write(
         mut self,
         tip: &Tip,
@@ -265,7 +269,7 @@ impl Content<'_> {
         send(self.output.chunk_tx, last_chunk.into()).await
     }
 
-    /// Writes the definitions, and those of their parts that have changed.
+    /// Writes the definitions record, and the content of each `Part` that has changed.
     async fn write_definitions(&mut self, definitions: &Definitions) -> Result<(), NodeError> {
         let state = &self.snapshot.view.state;
         self.lines
@@ -307,7 +311,7 @@ impl Content<'_> {
         self.flush().await
     }
 
-    /// Writes a bucket that is new to the chain, as a base does.
+    /// Writes all of a bucket that is new to the chain, in the format of a full backup.
     async fn write_whole_bucket(&mut self, planned: &PlannedBucket) -> Result<(), NodeError> {
         let Backups {
             kv, files, permits, ..
@@ -359,7 +363,8 @@ impl Content<'_> {
         Ok(())
     }
 
-    /// Adds records with strong fields. Both parts of a record are read, whichever has changed.
+    /// Adds records of a `map` bucket with strong fields. Those fields are stored apart from the
+    /// others, so this reads both parts of a record even if only one has changed.
     async fn add_records(
         &mut self,
         name: &str,

@@ -1,4 +1,6 @@
-//! Adds increments to the chains, and ends the chains that cannot go on.
+//! Extends backup chains, and ends those that can no longer be extended. A *chain* is a full backup
+//! followed by incremental backups, its *increments*. Its *cursor* records how far each node's
+//! changes have been saved.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,9 +24,10 @@ use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 
-/// How often a node reconsiders a chain that it does not extend.
+/// How often a node checks whether it must extend or end a chain.
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
-/// The delay after the first failure. It doubles up to the interval of increments.
+/// The retry delay after the first failure. It doubles with each further failure, up to the
+/// interval between increments.
 const RETRY_DELAY_MS: u64 = 2000;
 
 #[derive(Default)]
@@ -47,7 +50,8 @@ impl Counters {
 struct History {
     failure_count: u32,
     retry_at: Option<Instant>,
-    /// The id and revision of the chain after this node's last increment, and what that chain holds.
+    /// What this node's increments have already saved, with the chain's id and revision after the
+    /// last of them. It is discarded if the chain has changed since.
     saved: Option<((u64, u64), Saved)>,
 }
 
@@ -169,8 +173,9 @@ impl Backups {
             previous_ms: tip.newest_ms,
         };
 
-        // Once the chain has advanced or ended, nodes may purge tombstones that are ahead of this
-        // cursor. The snapshot's view includes every such change that a node had seen by then.
+        // Give up if the chain has meanwhile advanced or ended, because nodes may then have purged
+        // tombstones that this increment needs. The snapshot's view shows such a change if any node
+        // had seen it when the snapshot was taken.
         let state = &snapshot.view.state;
         self.configuration.change_machine_config(|_| {});
         let keys = self.configuration.current().backup_keys.clone();
@@ -219,7 +224,8 @@ impl Backups {
             };
 
             let result = Box::pin(content.write(tip, &buckets, definitions, &mut changes)).await;
-            // A closed stream means that storing has failed, and its error is the one to report.
+            // If the channel is closed, `store` has failed. Return `Ok`, so that the error from
+            // `store` is reported instead of this one.
             if result.is_err()
                 && chunk_tx
                     .send(Err(io::ErrorKind::Interrupted.into()))
@@ -259,7 +265,7 @@ impl Backups {
         self.propose(ChainCommand::Advance { id, chain }).await
     }
 
-    /// Starts an increment with its first line.
+    /// Returns a writer that already holds the increment's header line.
     fn increment_writer(&self, link: Link) -> Result<Writer, NodeError> {
         let header = IncrementHeader {
             format: INCREMENT_FORMAT,

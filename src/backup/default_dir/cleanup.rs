@@ -1,5 +1,6 @@
-//! Deletes default backups when their space is needed, or when another destination has replaced
-//! them.
+//! Deletes default backups when their space is needed, or when a configured backup destination has
+//! made them obsolete. Default backups are the automatic backups that a node stores in its data
+//! directory if no destination is configured.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 /// How often a node checks whether it must delete default backups to make room for client writes.
 /// Free disk space is measured at the same interval.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the cleanup runs while the disk has room and its inputs are unchanged.
+/// How often the cleanup runs if the disk has room and the inputs in `LastCleanup` are unchanged.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Backups {

@@ -1,5 +1,6 @@
-//! The folders that hold the increments of chains in a backup directory. Their layout is in
-//! `proto::kv::backup::chain_files`.
+//! Manages the folders of backup chains in a backup directory. A chain is a full backup (the
+//! *base*) and its incremental backups (*increments*). Each chain has one folder, which holds its
+//! increments and the checksum of its base. `proto::kv::backup::chain_files` describes the layout.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -55,8 +56,10 @@ pub(crate) fn create(base_path: &Path, time: BaseTime, digest: &FileDigest) -> i
     folder.ancestors().take(3).try_for_each(files::sync_dir)
 }
 
-/// Deletes a folder, if it exists. The base's checksum goes first, so that an interrupted deletion
-/// leaves no chain with gaps. Does blocking I/O.
+/// Deletes a chain's folder, if it exists. Does blocking I/O.
+///
+/// The base's checksum file is deleted first. A folder without that file does not count as a chain,
+/// so an interrupted deletion cannot leave a chain with missing increments.
 pub(crate) fn remove(folder: &Path) -> io::Result<()> {
     for (name, _) in files::file_sizes(folder, chain_files::is_base_checksum)? {
         fs::remove_file(folder.join(name))?;
@@ -67,8 +70,9 @@ pub(crate) fn remove(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Caches the sizes of folders by their modification times. A folder has up to 1,440 files for each
-/// day, and the space that backups take is measured for every chunk that is written.
+/// Caches each folder's size until its modification time changes. Listing the folders every time
+/// would be slow: a folder gains up to 1,440 files a day, and disk usage is measured for every
+/// chunk that is written.
 #[derive(Clone, Default)]
 pub(crate) struct Sizes(Arc<Mutex<BTreeMap<PathBuf, (SystemTime, u64)>>>);
 
@@ -154,7 +158,8 @@ impl Backups {
                 )?;
                 files::sync_dir(&folder).map(|()| digest.bytes)
             };
-            // If the deletion fails too, the next increment overwrites the file.
+            // After an error, delete the partial file. If that fails too, the next increment
+            // overwrites it.
             write().inspect_err(|_| drop(fs::remove_file(&partial_path)))
         })
         .await

@@ -1,5 +1,5 @@
-//! Combines the base of a chain with its increments into one full backup, which is then restored
-//! like any other. All functions block.
+//! Combines a backup chain (a full backup, the *base*, and the increments that follow it) into one
+//! full backup, which is then restored like any other. All functions do blocking I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -40,11 +40,13 @@ struct OpenBucket {
     id: u32,
     name: String,
     section: Section,
-    /// Whether the lines of the base's current file are left out.
+    /// Whether to skip the stored file that is being read from the base, because an increment has
+    /// replaced or deleted it.
     skips_file: bool,
 }
 
-/// The part of the backup that the output has reached.
+/// The phases of the output, in order. `Parts` writes the records outside buckets: access rights,
+/// fleets, the app, and the versions of documents.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Parts,
@@ -52,19 +54,20 @@ enum Phase {
     Undelivered,
 }
 
-/// Takes the lines of a base, and writes them with the changes of an [`Overlay`].
+/// Copies the base line by line, and merges in the increments that the [`Overlay`] has collected.
 pub(super) struct Combiner {
     overlay: Overlay,
     output: Output,
     at_ms: u64,
-    /// The buckets to write. `None` writes all, and the undelivered changes of sinks.
+    /// The buckets to write, or `None` for all. Changes that sinks have not delivered yet are
+    /// written only if this is `None`.
     selection: Option<BTreeSet<String>>,
     phase: Phase,
-    /// `None` while the base's current bucket is left out.
+    /// `None` between buckets, and while a bucket of the base is being skipped.
     bucket: Option<OpenBucket>,
     /// The ids of the base's buckets, by name.
     base_ids: BTreeMap<String, u32>,
-    /// All buckets at the moment, selected or not, by name.
+    /// The buckets seen so far that exist at `at_ms`, by name. Includes those outside `selection`.
     headers: BTreeMap<String, BucketHeader>,
 }
 
@@ -136,7 +139,7 @@ impl Combiner {
         }
     }
 
-    /// Returns the complete backup, and all buckets that existed at its moment.
+    /// Returns the complete backup, and the headers of all buckets that existed at `at_ms`.
     pub fn finish(mut self) -> io::Result<(File, BTreeMap<String, BucketHeader>)> {
         self.enter_phase(Phase::Undelivered)?;
         if self.selection.is_none() {
@@ -151,7 +154,7 @@ impl Combiner {
         Ok((file, self.headers))
     }
 
-    /// Writes everything that comes before `phase`.
+    /// Finishes the open bucket, and writes whatever remains of the phases before `phase`.
     fn enter_phase(&mut self, phase: Phase) -> io::Result<()> {
         if self.phase == Phase::Parts {
             self.overlay
@@ -184,7 +187,8 @@ impl Combiner {
             base_header.id.ok_or_else(malformed_error)?,
         );
 
-        // A bucket that was removed or replaced since the base has no header with its id.
+        // Skip a bucket whose id is missing from the newest definitions. It was removed or
+        // re-created after the base was written.
         let header = match &self.overlay.definitions {
             Some(definitions) => definitions
                 .buckets
@@ -215,8 +219,8 @@ impl Combiner {
         self.output.record(&Record::Bucket(header))
     }
 
-    /// Completes the open bucket's sections before `target` with the rows of the increments. `None`
-    /// completes the bucket.
+    /// Advances the open bucket to the section `target`, or closes the bucket if `target` is
+    /// `None`. Appends the increments' rows to each section that ends on the way.
     fn advance_to(&mut self, target: Option<Section>) -> io::Result<()> {
         let Some(mut bucket) = self.bucket.take() else {
             return Ok(());
@@ -292,7 +296,8 @@ impl Combiner {
     fn add_undelivered(&mut self, change: SavedChange) -> io::Result<()> {
         self.enter_phase(Phase::Undelivered)?;
 
-        // An increment that holds a strong key also holds the key's newer outbox.
+        // A strongly consistent key keeps its undelivered changes in its own outbox. An increment
+        // that holds the key also holds that outbox, which supersedes the one in the base.
         let is_superseded = match (change.outbox_key(), self.base_ids.get(&change.bucket)) {
             (Some(key), Some(bucket)) => self.overlay.has_row(*bucket, Section::Values, &key)?,
             _ => self.overlay.has_undelivered(&change)?,
@@ -304,7 +309,8 @@ impl Combiner {
     }
 }
 
-/// Writes a change, unless it was delivered later or its sink was removed.
+/// Writes a change as undelivered, unless an increment shows that it has since been delivered or
+/// dropped, or that its sink no longer subscribes to the bucket.
 fn write_if_undelivered(
     overlay: &Overlay,
     output: &mut Output,

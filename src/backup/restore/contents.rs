@@ -22,9 +22,9 @@ use ringfort_proto::tasks::state::FENCE_RECOVERY_INCREMENT;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::exported;
 
-/// A `register` bucket holds locks with fencing tokens. Removing or restoring such a bucket makes
-/// its tokens jump by [`FENCE_RECOVERY_INCREMENT`]. A full restore assumes that the original
-/// cluster has made at most this many jumps since the backup.
+/// A full restore assumes that the original cluster's fencing tokens have jumped by
+/// [`FENCE_RECOVERY_INCREMENT`] at most this many times since the backup. Such a jump happens when
+/// a `register` bucket (a bucket of locks) is removed or restored.
 const FENCE_JUMPS_AFTER_BACKUP_MAX: u64 = 256;
 /// The first pass parses only this many rows of each bucket, and verifies the other rows by the
 /// file's checksum alone. Parsing all rows would make clients wait longer for the first restored
@@ -110,10 +110,10 @@ impl Contents {
             .values_mut()
             .for_each(|task| task.fence = add_elapsed_time(task.fence));
 
-        // A floor is the lower bound for the tokens of a `register` bucket. The original cluster
-        // may have re-created such a bucket since the backup. Its tokens then start above those of
-        // every removed `register` bucket, so its own saved floor may be too low. A full restore
-        // therefore gives all these buckets the same floor, derived from the highest saved floor.
+        // A floor is the lower bound for the tokens of a `register` bucket. A bucket that was
+        // re-created after the backup issues tokens above those of all removed buckets, so its
+        // floor in the backup may be too low. A full restore therefore derives every floor from the
+        // highest one in the backup.
         let highest_floor = self
             .buckets
             .iter()
@@ -136,9 +136,9 @@ impl Contents {
     }
 
     /// Returns a lower bound for the timestamps of new writes, in milliseconds, for each bucket
-    /// that needs one. A bucket needs a bound only if its saved versions are dated ahead of the
-    /// clock. Without the bound, new writes would get lower timestamps than the saved versions. A
-    /// consumer of a sink (a change feed) would then treat new events as outdated.
+    /// that needs one because its saved versions are dated in the future. Without the bound, new
+    /// writes would look older than those versions, and a consumer of a sink (a change feed) would
+    /// treat them as outdated.
     pub(super) fn min_version_timestamps(
         &self,
         options: &RestoreOptions,
@@ -174,7 +174,8 @@ impl Contents {
         self.buckets.iter().filter_map(lower_bound_for).collect()
     }
 
-    /// The selected buckets, under their new names.
+    /// The selected buckets, under their new names. An excluded bucket is returned with empty
+    /// `lines`.
     pub(super) fn selected_buckets(&self, options: &RestoreOptions) -> Vec<SavedBucket> {
         let mut selected: Vec<_> = self
             .buckets

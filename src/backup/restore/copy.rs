@@ -44,19 +44,17 @@ impl Contents {
             .map(String::as_str)
             .collect();
 
-        // Prefer the setting saved in the backup. It lists all of the original cluster's keys, not
-        // only the key that decrypted this backup. And if the admin has already run `age --decrypt`
-        // on the file, the saved setting is the only sign that the backup was encrypted.
-        //
-        // But ignore the saved setting if it lacks the key that decrypted this backup, because the
-        // admin could then not decrypt new backups. That key can be missing if a machine's local
-        // configuration overrode the setting.
+        // The setting saved in the backup is unusable if it lacks the key that decrypted this
+        // backup, because the admin could not decrypt new backups. This can happen if a machine's
+        // local configuration overrode the setting.
         let is_usable = |saved_setting: &&String| {
             known_public_keys.is_empty()
                 || known_public_keys
                     .iter()
                     .any(|key| saved_setting.contains(key))
         };
+        // Prefer the saved setting, because it lists all of the original cluster's keys. It is also
+        // the only sign of encryption if the admin has already run `age --decrypt` on the file.
         let saved_setting = self
             .configuration
             .settings

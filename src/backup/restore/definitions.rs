@@ -151,9 +151,9 @@ impl Backups {
             .map(drop)
     }
 
-    /// Attaches `filled_buckets` to their saved sinks, which deliver bucket changes to external
-    /// consumers. Call it just before those buckets are opened to clients. Returns the (sink,
-    /// bucket) pairs that it has attached.
+    /// Attaches the buckets whose data is restored (`filled_buckets`) to their sinks, creating any
+    /// sink that is missing. A sink delivers a bucket's changes to an external consumer. Call this
+    /// just before the buckets are opened to clients. Returns the attached (sink, bucket) pairs.
     pub(super) async fn restore_sinks(
         &self,
         caller: &Caller,

@@ -1,6 +1,8 @@
-//! Raises an alarm if a restore was interrupted, or if a restored cluster has not yet been promoted
-//! to replace the original. Also raises an alarm if bucket names were lost when the cluster's
-//! damaged metadata files were repaired.
+//! Raises alarms for:
+//!
+//! - an interrupted restore,
+//! - buckets whose names were lost in a repair of the cluster's metadata files,
+//! - a cluster that was restored as a copy of another, and has not been promoted to replace it.
 
 use crate::Backups;
 use ringfort_observe::alarm::{Finding, Subject};

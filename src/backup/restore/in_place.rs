@@ -16,10 +16,9 @@ use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::index::INDEXES_MAX;
 use ringfort_runtime::error::NodeError;
 
-/// A bucket may have a lower bound for the timestamps of new writes. The staging bucket inherits
-/// the replaced bucket's bound, plus this margin. The margin is needed because the replaced bucket
-/// may already have writes slightly above its bound: timestamps come from a hybrid logical clock,
-/// which each write advances.
+/// If the replaced bucket has a lower bound for the timestamps of new writes, the staging bucket
+/// inherits that bound plus this margin. The margin covers the replaced bucket's own writes. They
+/// may lie slightly above its bound, because each write advances the hybrid logical clock.
 const TIMESTAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
@@ -65,14 +64,14 @@ pub(super) fn adopt_existing_definition(
     // its newer values back, and so undo the restore.
     state.check_not_linked(name)?;
 
-    // A bucket of app objects (stateful instances of the app's classes) is normally recognized by
-    // `ALARMS_INDEX`. But a recovered bucket has no indexes, because it was rebuilt by a repair of
-    // the cluster's damaged metadata files. So assume that it may hold app objects.
+    // A *recovered* bucket is one whose definition was lost and rebuilt from its values. It has no
+    // indexes, so `ALARMS_INDEX` cannot show whether it holds app objects (stateful instances of
+    // the app's classes). Assume that it does.
     let backup_has_objects =
         saved_header.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved_header.name);
-    // The repair also had to guess the bucket's kind from its values. A `siblings` bucket (retains
-    // concurrent writes) looks like an `lww` bucket (last write wins) unless it holds concurrent
-    // writes. So accept a recovered `lww` bucket in place of a `siblings` bucket.
+    // A recovered bucket's kind is a guess. A `siblings` bucket looks like an `lww` (last write
+    // wins) bucket unless it holds concurrent values. So let a recovered `lww` bucket replace a
+    // `siblings` bucket.
     if is_recovered_bucket(&saved_header.name)
         && (
             saved_header.definition.kind,
@@ -126,9 +125,12 @@ pub(super) fn inherited_min_timestamp_ms(state: &State, name: &str) -> Option<u6
 }
 
 impl Backups {
-    /// Saves the present content of a closed bucket in an increment, and returns a note on how to
-    /// undo its replacement. A failure does not stop the restore, because the bucket may be
-    /// unreadable. `None` if the backups have no increments, or omit this bucket.
+    /// Saves the bucket `name` in an incremental backup. The bucket must already be closed to
+    /// clients. Returns a note on how to undo its replacement, or `None` if incremental backups are
+    /// off or exclude this bucket.
+    ///
+    /// If saving fails, the note says so and the restore continues, because the bucket may be
+    /// unreadable.
     pub(super) async fn save_before_replacing(&self, name: &str) -> Option<String> {
         if self.excluded_buckets().contains(name) {
             return None;
@@ -171,9 +173,11 @@ impl Restore {
         sinks.check_outboxes_empty(name).await?;
         self.lock.finish(filled_buckets).await?;
 
-        // Send the deletes only after the switch has succeeded, or consumers could delete keys that
-        // still exist. A failure to compute or send the deletes only adds a note to the report.
-        // Computing them reads the old bucket, and damage to that bucket must not fail the restore.
+        // Send the deletes only after the switch has succeeded. Otherwise consumers could delete
+        // keys that still exist.
+        //
+        // An error only adds a note to the report. The deletes are computed from the old bucket,
+        // and damage to that bucket must not fail the restore.
         let log_deletes = async { sinks.log_changes(staging_id, deletes_result?).await };
         if let Err(error) = log_deletes.await {
             report.notes.push(format!(

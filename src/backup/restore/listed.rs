@@ -115,7 +115,7 @@ impl Backups {
     }
 
     /// Starts a restore that continues after the client's request has ended.
-    /// [`Self::background_restore`] returns its state.
+    /// [`Self::background_restore`] returns its state. Fails if such a restore is already running.
     pub fn restore_in_background(
         self: &Arc<Self>,
         restore: impl Future<Output = Result<RestoreReport, NodeError>> + Send + 'static,
@@ -169,8 +169,8 @@ impl Backups {
     /// Opens the backup `name` in this machine's configured or default backup directory. `None` if
     /// there is no such backup.
     pub(crate) async fn open_local_backup(&self, name: &str) -> Result<Option<File>, NodeError> {
-        // Accept only the name of a backup or an increment, to prevent path traversal and access to other
-        // files.
+        // Accept only the name of a full backup or of a file that belongs to an incremental backup.
+        // This prevents path traversal and access to other files.
         let is_backup_name = (backup::parse_start_ms(name).is_some() && !name.contains('/'))
             || backup::chain_files::is_chain_file(name);
         let dirs = self.local_dirs().into_iter();
@@ -235,7 +235,8 @@ impl Backups {
         tokio::try_join!(biased; fetch_chunks, self.disk.spool_to_file(body)).map(|((), file)| file)
     }
 
-    /// Reads a chunk of a file in the backup directory of any machine. It is empty at the end.
+    /// Reads a chunk of a file in the backup directory of `node`, which may be this node. The chunk
+    /// is empty at the end of the file.
     pub(crate) async fn fetch_chunk(
         &self,
         node: NodeId,

@@ -1,6 +1,9 @@
-//! Collects the increments of a chain, so that only the newest state of each key remains. The keys
-//! are kept in a temporary index on the data disk, because they may not fit into memory. All
-//! functions block.
+//! Merges the incremental backups (*increments*) that follow a full backup (the *base*), keeping
+//! only the newest state of each key. That state is stored in a temporary index on the data disk,
+//! because it may not fit in memory. All functions do blocking I/O.
+//!
+//! A backup consists of JSON lines. A *part* is a group of lines outside the buckets, such as the
+//! app's package, that an increment replaces as a whole. A *row* is a value or a file in a bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -16,18 +19,19 @@ use ringfort_store::data_dir;
 use ringfort_store::index::Index;
 use ringfort_store::index::fjall::FjallIndex;
 
-/// The start of the names of the temporary indexes in the data directory.
+/// The name prefix of the temporary indexes in the data directory.
 const DIR_PREFIX: &str = "restore-overlay-";
 const CACHE_BYTES: u64 = 32 << 20;
 const COPY_BYTES: u64 = 256 * 1024;
 
-/// The first byte of the index's keys for undelivered changes. The keys of rows begin with their
-/// [`Section`].
+/// The first byte of an index key for a change that is not yet delivered to a sink. An index key
+/// for a row begins with its [`Section`] instead.
 const UNDELIVERED_TAG: u8 = u8::MAX - 1;
-/// The first byte of the index's keys for the changes in the outboxes of strong keys.
+/// The first byte of an index key for a change in an outbox. An outbox holds the undelivered
+/// changes of one strongly consistent key.
 const OUTBOX_TAG: u8 = u8::MAX - 2;
-/// An entry of the index is a line, which begins with `{`, or it is empty for a deleted key, or it
-/// begins with this byte and holds a range of the spool file.
+/// The first byte of a row's index entry if the entry holds a byte range of the spool file. Any
+/// other row has either its JSON line, which begins with `{`, or an empty entry if it is deleted.
 const SPOOLED_TAG: u8 = 0;
 
 /// Deletes the temporary indexes that a crash has left.
@@ -63,7 +67,8 @@ pub(super) struct Overlay {
     pub highest_ms: BTreeMap<u32, u64>,
     pub has_archives: bool,
     pub delivered: DeliveredChanges,
-    /// The buckets for which an increment has saved an outbox. Other buckets skip its lookup.
+    /// The buckets for which an increment has saved an outbox. In other buckets, `begin_row` need
+    /// not look for an old outbox.
     buckets_with_outboxes: BTreeSet<u32>,
     position: ReadPosition,
 }
@@ -192,7 +197,8 @@ impl Overlay {
         *known_ms = highest_ms.max(*known_ms);
     }
 
-    /// Starts a new state of a key. Deletes the key's old outbox; a new one follows the key's line.
+    /// Makes `key` the current row, and deletes its old outbox. If the key still has an outbox, the
+    /// increment lists it after the key's line.
     fn begin_row(&mut self, key: &[u8]) -> io::Result<()> {
         let (bucket, section) = self.position.section.ok_or_else(malformed_error)?;
         self.position.row = row_key(bucket, section, key);
@@ -234,7 +240,8 @@ impl Overlay {
         self.spool.write_all(&line)
     }
 
-    /// Replaces a part with this line, or continues the part of the previous line.
+    /// Adds a line to its part. If the line starts a part, it replaces any earlier version of that
+    /// part.
     fn put_part(&mut self, record: &Record) -> io::Result<()> {
         let part = record.part().ok_or_else(malformed_error)?;
         let start = match self.parts.get(&part) {
@@ -260,7 +267,7 @@ impl Overlay {
         self.put_part(record)
     }
 
-    /// Writes the lines of all parts that the newest definitions still have.
+    /// Writes the lines of the parts that `definitions` lists, or of all parts if it is `None`.
     pub fn write_parts(&self, output: &mut impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let all_parts = Vec::from_iter(self.parts.keys().cloned());
         for part in self
@@ -296,7 +303,8 @@ impl Overlay {
         self.has_key(&row_key(bucket, section, key))
     }
 
-    /// Whether an increment holds this change too.
+    /// Whether an increment has saved this undelivered change. Always false for a change in an
+    /// outbox.
     pub fn has_undelivered(&self, change: &SavedChange) -> io::Result<bool> {
         undelivered_key(change).map_or(Ok(false), |key| self.has_key(&key))
     }
@@ -309,7 +317,7 @@ impl Overlay {
             .is_some())
     }
 
-    /// Writes the lines of a section's keys that are not deleted.
+    /// Writes the lines of the rows in one section of a bucket. Skips deleted rows.
     pub fn write_rows(
         &self,
         bucket: u32,

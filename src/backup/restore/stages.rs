@@ -1,6 +1,6 @@
 //! Stores the values of a restore, after a first pass has verified the whole backup file. A stage
 //! is a group of buckets that become available to clients together, once all of them are stored.
-//! All functions block.
+//! The functions that store data block the thread.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -29,9 +29,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::storing::ImportWriter;
 use ringfort_transfer::import::{RowError, exported};
 
-/// The minimum budget of the first stage. That stage takes buckets, the smallest first, while their
-/// total [`TargetBucket::weight`] fits its budget. The budget is normally the weight of the whole
-/// restore divided by [`FIRST_STAGE_BUDGET_DIVISOR`].
+/// The first stage takes the smallest buckets whose total [`TargetBucket::weight`] fits a budget.
+/// The budget is the weight of the whole restore divided by [`FIRST_STAGE_BUDGET_DIVISOR`], but at
+/// least this value.
 const FIRST_STAGE_BUDGET_MIN: u64 = 10_000_000;
 const FIRST_STAGE_BUDGET_DIVISOR: u64 = 200;
 const UNDELIVERED_BATCH_BYTES: usize = 1024 * 1024;
@@ -159,9 +159,9 @@ impl<'f> BackupCursor<'f> {
         let line_weight = target.weight() / (lines.end.line_count - lines.start.line_count).max(1);
         let mut uploader = Uploader::new(Arc::clone(&backups.files));
 
-        // Each saved value carries its own expiry time. A value has no expiry time if it was
-        // written before the bucket's `ttl` was set. The restore must not apply the `ttl` to such a
-        // value, so it writes as if the bucket had no `ttl`.
+        // Write without the bucket's `ttl`, because each saved value carries its own expiry time,
+        // if any. Otherwise, a value that was written before the `ttl` was set would gain an expiry
+        // time.
         let mut bucket_without_ttl = bucket.clone();
         bucket_without_ttl.definition.ttl_ms = None;
         import_writer.switch_bucket(bucket_without_ttl)?;

@@ -1,5 +1,8 @@
-//! Restores the cluster, or some of its buckets, as they were at a time. The files of a backup
-//! chain are verified and combined before anything changes.
+//! Point-in-time restore of the cluster or of some of its buckets. It uses a backup chain: a full
+//! backup (the *base*) and the increments that follow it. The chain's files are verified and
+//! combined before any data is changed.
+//!
+//! A *moment* is a time at which the base or an increment was saved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -32,24 +35,25 @@ use ringfort_transfer::import::ImportProgress;
 
 /// The number of files that are downloaded ahead of the one that is being read.
 const PREFETCHED_FILES: usize = 8;
-/// How far the clock of a client may be ahead.
+/// How far in the future a requested time may be, to allow for a client whose clock is ahead.
 const FUTURE_TOLERANCE_MS: u64 = 60_000;
 
-/// A request to restore the state of a time.
+/// A request to restore data as it was at `at_ms`.
 #[derive(Debug, Clone, Default)]
 pub struct RestoreToTime {
     pub at_ms: u64,
     pub origin: Origin,
     /// The buckets to restore. If there are none, everything is restored into a new cluster.
     pub buckets: Vec<String>,
-    /// The further options. Their `bucket` is ignored.
+    /// The other restore options. `options.bucket` is ignored in favour of `buckets`.
     pub options: RestoreOptions,
 }
 
-/// What a restore to a time would do.
+/// What a point-in-time restore would do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RestorePlan {
-    /// The newest saved moment that is not after the requested time.
+    /// The time that would be restored: that of the last backup or increment at or before the
+    /// requested time.
     pub at: String,
     pub place: BackupPlace,
     /// The id of the cluster that made the backup.
@@ -63,7 +67,8 @@ pub struct RestorePlan {
     pub encrypted: bool,
     /// The buckets whose present content would be replaced.
     pub replaces: Vec<ReplacedBucket>,
-    /// The machines that did not respond, and why S3 could not be read. They may hold a later moment.
+    /// Errors from machines or S3 whose backups could not be listed. Those backups may be closer to
+    /// the requested time.
     pub notes: Vec<String>,
 }
 
@@ -77,7 +82,8 @@ pub struct ReplacedBucket {
 }
 
 impl RestoreToTime {
-    /// The options of each restore that the request needs: one for each bucket.
+    /// Splits the request into steps, and returns the options of each. There is one step per
+    /// bucket, or a single step if the whole cluster is restored.
     fn steps(&self) -> Result<Vec<RestoreOptions>, NodeError> {
         let step = |bucket| RestoreOptions {
             bucket,
@@ -102,14 +108,15 @@ enum CombineError {
 }
 
 impl Backups {
-    /// Parses the time of a restore: a time with its zone, how long ago, or `now`.
+    /// Parses the time to restore to: a time with its zone, an age such as `10m`, or `now`.
     pub fn parse_restore_time(&self, text: &str) -> Result<u64, NodeError> {
         let now_ms = self.cluster.latest_time_ms();
         if text.trim() == "now" {
             return Ok(now_ms);
         }
 
-        // A wrong guess of the zone would restore a moment after the mistake that is to be undone.
+        // Require the time zone. A wrongly guessed zone could select a time after the mistake that
+        // the user wants to undo.
         let period =
             Period::parse_absolute_or_relative(text, now_ms).filter(|period| period.is_zone_known);
         let reason = match period {
@@ -215,8 +222,8 @@ impl Backups {
         Ok(report)
     }
 
-    /// Returns the moment as an unencrypted full backup, the public keys that its chain was
-    /// encrypted to, and notes for the report.
+    /// Downloads the chain and combines it into one unencrypted full backup. Returns that file, the
+    /// public keys that the chain was encrypted to, and notes for the report.
     async fn fetch_moment(
         self: &Arc<Self>,
         request: &RestoreToTime,
@@ -263,7 +270,8 @@ impl Backups {
         });
         let send_files = async {
             let file_tx = file_tx;
-            // The base comes last: its lines are written while the increments are looked up.
+            // Send the base last. The increments must already be indexed when the base is read,
+            // because its lines are merged with them as they arrive.
             for file in point.files.iter().skip(1).chain(point.files.first()) {
                 let Ok(slot) = file_tx.reserve().await else {
                     return;
@@ -288,7 +296,7 @@ impl Backups {
         Ok((file, public_keys, point.notes))
     }
 
-    /// Reports a damaged file of this cluster's backups, and returns the error for the restore.
+    /// Returns the error for a damaged file. Also raises an alarm if this cluster made the backup.
     async fn refuse_damaged(&self, base: &Base, file: &ChainFile) -> NodeError {
         let fault = base.damaged_file_fault(file);
         let refusal = refusal_error(&fault.description);
@@ -299,8 +307,8 @@ impl Backups {
         refusal
     }
 
-    /// Checks that the bucket of one step can be restored. The step checks this too, but by then the
-    /// earlier steps would have replaced their buckets.
+    /// Checks in advance that the bucket of one step can be restored. The step repeats this check,
+    /// but by then the earlier steps have already replaced their buckets.
     fn check_saved_bucket(
         &self,
         options: RestoreOptions,
@@ -451,7 +459,8 @@ impl ChainReader {
         Ok(())
     }
 
-    /// Checks that a file is the one that its name claims, and that this release can read it.
+    /// Checks that a file's header has the expected cluster and times. For an increment, also
+    /// checks that this release can read its format.
     fn check_header(&self, file: &ChainFile, first_line: &Line<'_>) -> io::Result<()> {
         let foreign_error = || io::Error::other("it belongs to another chain, or was renamed");
         let Line::Record(record) = first_line else {

@@ -1,5 +1,8 @@
-//! Stores and reads the files of backup chains in S3. Adding an increment takes one request, and no
-//! listing, unless the increment is larger than one part of an upload.
+//! Stores and reads backup chains in S3. A chain is a full backup (the *base*) and its incremental
+//! backups (the *increments*).
+//!
+//! Adding an increment needs no listing. A small one takes a single request, and a large one a
+//! multipart upload.
 
 use std::io;
 
@@ -59,7 +62,8 @@ impl Client {
             return Ok(());
         }
 
-        // An upload is left unfinished only if its machine failed. It does not affect a restore.
+        // Abort the multipart uploads that earlier failures left unfinished. They do not affect a
+        // restore, so an error here does not stop the deletion.
         for upload in client.list_unfinished_uploads().await.unwrap_or_default() {
             if let Err(error) = client.abort_upload(&upload).await {
                 tracing::warn!(error = error.text, "an unfinished upload stays in S3");
@@ -76,7 +80,8 @@ impl Client {
 }
 
 impl S3Store {
-    /// The backups of all clusters. Some may have no chain.
+    /// Lists the full backups in the folder, including those of other clusters and those that start
+    /// no chain.
     pub async fn list_bases(&self) -> Result<Vec<BaseFile>, NodeError> {
         let to_base = |Object { name, bytes, .. }| {
             let cluster = BackupName::parse(&name)?.cluster;

@@ -15,8 +15,8 @@ use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 
 /// If S3 rejects a request and the clock skew exceeds this value, the message blames the skew. The
-/// error code alone is not enough: when the skew exceeds their limit (up to 15 minutes), some
-/// servers report only an expired or denied request.
+/// error code is not enough, because some servers report too much skew only as an expired or denied
+/// request. Servers tolerate up to 15 minutes.
 const CLOCK_SKEW_THRESHOLD_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 

@@ -1,9 +1,9 @@
-//! Lists and deletes the objects of the backup folder, in buckets with and without versioning.
+//! Lists and deletes the objects of the backup folder, in S3 buckets with and without versioning.
+//! Buckets with Object Lock are always versioned.
 //!
-//! In a versioned bucket, a `DELETE` without a version id always succeeds, but frees nothing. It
-//! only hides the object behind a delete marker. This module therefore lists hidden objects too,
-//! and deletes each version by its id. If the versions cannot be deleted, this module leaves the
-//! object visible rather than hiding it. Buckets with S3 Object Lock are always versioned.
+//! In a versioned bucket, a `DELETE` without a version id frees nothing: it only hides the object
+//! behind a delete marker. This module therefore lists hidden objects too, and deletes each version
+//! by its id. If that is not possible, it tries to leave the object visible.
 
 use std::collections::BTreeMap;
 
@@ -292,7 +292,7 @@ impl Client {
     }
 
     /// Describes the Object Lock that protects an object now. `None` if there is no lock, or if the
-    /// access key lacks the permission to read the lock.
+    /// lock cannot be read, for example for lack of permission.
     pub async fn describe_lock(&self, object: &Object) -> Option<String> {
         let headers = self.fetch_headers(object).await.ok()?;
         if header_text(&headers, "x-amz-object-lock-legal-hold") == Some("ON") {

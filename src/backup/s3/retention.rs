@@ -52,7 +52,7 @@ impl S3Backups {
     ) -> Result<(), S3Error> {
         let mut result = Ok(());
         for object in backups_to_prune(schedule, &self.this_cluster_backups(listing), new_backup) {
-            // The base goes last, because the increments are found only through its name.
+            // Delete the full backup last, because its increments are found only through its name.
             let delete = async {
                 client.delete_increments(&object.name).await?;
                 client.delete(listing, object).await

@@ -10,17 +10,17 @@ use crate::digest::FileDigest;
 use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 
-/// The minimum part size of a multipart upload. S3 requires at least 5 MiB, and accepts at most
-/// 10,000 parts, so a large backup needs larger parts. Some servers require all parts to have the
-/// same size, so the size is chosen in advance from the backup's estimated size. It grows during
-/// the upload only if that estimate was far too low.
+/// The minimum part size of a multipart upload. S3 requires at least 5 MiB.
 const PART_BYTES_MIN: u64 = 8 * 1024 * 1024;
+/// A large backup is cut into about this many parts. S3 accepts at most 10,000.
 const TARGET_PART_COUNT: u64 = 5000;
-/// After this many parts, the part size doubles every [`PARTS_PER_DOUBLING`] parts.
+/// After this many parts, the part size doubles every [`PARTS_PER_DOUBLING`] parts. This happens
+/// only if the backup's estimated size was far too low.
 const PARTS_BEFORE_GROWTH: usize = 7000;
 const PARTS_PER_DOUBLING: usize = 600;
 
-/// The part size for uploading a backup, given the backup's size before compression.
+/// Chooses the part size from the backup's estimated size before compression. It is chosen in
+/// advance, because some servers require all parts to have the same size.
 pub(super) fn part_bytes(uncompressed_bytes: u64) -> usize {
     usize::try_from(PART_BYTES_MIN.max(uncompressed_bytes / TARGET_PART_COUNT))
         .unwrap_or(usize::MAX)

@@ -35,8 +35,8 @@ const CHECK_JITTER_MS: u64 = 4000;
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 /// The shortest delay before a failed attempt is retried.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
-/// The retry delay is the failed attempt's duration times this factor, but at most a quarter of the
-/// backup interval.
+/// The retry delay is the failed attempt's duration times this factor. It is capped at a quarter of
+/// the backup interval, but is never below `RETRY_DELAY_MIN`.
 const RETRY_DELAY_FACTOR: u32 = 5;
 /// An unfinished upload of another cluster counts as abandoned at this age.
 const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
@@ -114,9 +114,9 @@ impl S3Backups {
         is_due || needs_base
     }
 
-    /// Whether nothing has changed since the newest backup, so that the next one can be skipped. A
-    /// backup is not kept beyond the retention period this way, because a lifecycle rule of the
-    /// bucket may delete it then.
+    /// Whether the next backup can be skipped because nothing has changed since the newest one.
+    /// Returns false once the newest backup is older than the retention period, because an S3
+    /// lifecycle rule may then delete it.
     fn is_idle(&self, schedule: &Schedule<S3Folder>, now_ms: u64) -> bool {
         let state = self.backups.control.state();
         let Some((_, chain, tip)) = state.sections.backup_chains.active(Destination::S3) else {
@@ -208,10 +208,10 @@ impl S3Backups {
             return Ok(AttemptOutcome::NotDue);
         }
 
-        // An empty cluster (no buckets and no tasks) may be waiting to be restored from another
-        // cluster's backups. If the folder has such backups, skip the upload, so that an empty
-        // backup does not become the newest. If the folder has none, the wrong folder may be
-        // configured, so upload only if there are documents to save.
+        // An empty cluster (no buckets and no tasks) may be waiting to be restored, so its backup
+        // must not become the newest. Skip the upload if the folder has other clusters' backups.
+        // Also skip it if there are no documents to save, because the cluster may be waiting with
+        // the wrong folder configured.
         let has_backups_of_other_clusters = initial_listing
             .objects
             .iter()

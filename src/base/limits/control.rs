@@ -5,8 +5,8 @@ use std::time::Duration;
 /// The maximum size of one command in the Raft log. The largest real command, which starts an
 /// import, is several times smaller. The limit is also far below the size of a log segment.
 pub const CONTROL_COMMAND_BYTES_MAX: usize = 256 * 1024;
-/// The leader's nominal heartbeat interval. Heartbeats are really 1.5 times as far apart, because
-/// the Raft library checks only that often whether one is due.
+/// The leader's nominal heartbeat interval. The actual interval is 1.5 times as long, because that
+/// is the period of the Raft library's timer.
 pub const CONTROL_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 /// The leader lease: for this long after the leader's last message, a voter refuses to elect
 /// another leader. It is long enough for three heartbeats, which are sent about 225 ms apart.

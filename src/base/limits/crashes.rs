@@ -36,8 +36,8 @@ pub const RUNTIME_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 pub const CRASH_SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// If the worker exits soon after its start this many times in a row, the cause is unlikely to be
-/// transient. The supervisor then stops restarting the worker, and starts the rescue console, a web
-/// page for diagnosis and repair.
+/// transient. The supervisor then rolls back to the previous release. If it cannot, it starts the
+/// rescue console, a web page for diagnosis and repair.
 pub const EXITS_BEFORE_RESCUE: u32 = 5;
 /// The timeout for the rescue console's check of all stored data.
 pub const RESCUE_EXAMINE_MAX: Duration = Duration::from_secs(900);

@@ -19,7 +19,7 @@ pub const LOG_PAGE_BYTES_MAX: usize = 1024 * 1024;
 pub const LOG_FIELD_BYTES_MAX: usize = 1024;
 /// The maximum size of a log line's target, which is a module path.
 pub const LOG_TARGET_BYTES_MAX: usize = 128;
-/// The maximum size of a search text or expression, which is about a long terminal line.
+/// The maximum size of a search text or expression. It is about the length of a long terminal line.
 pub const LOG_SEARCH_BYTES_MAX: usize = 256;
 /// How far another node's hybrid logical clock (HLC) timestamp may be ahead of the local wall clock
 /// and still be accepted.

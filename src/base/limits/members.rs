@@ -5,7 +5,8 @@ use std::time::Duration;
 /// The maximum size of the reason that an operator gives for draining a node. It fits one sentence.
 pub const DRAIN_REASON_BYTES_MAX: usize = 200;
 /// The maximum number of nodes in a cluster, not counting removed nodes. Gossip and the partition
-/// layout are designed for tens of nodes, and a partition has at most nine owners.
+/// layout are designed for tens of nodes. However large the cluster is, a partition has at most
+/// nine owners (replicas).
 pub const NODES_MAX: usize = 64;
 /// The maximum number of addresses of one node. It suffices for a machine with several networks,
 /// internal and external.

@@ -11,7 +11,7 @@ pub const REPLICA_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many hinted writes are delivered to one node concurrently. They compete with client requests
 /// for that node's capacity.
 pub const CONCURRENT_HINTS_MAX: usize = 128;
-/// How many objects or digests one page of a handoff holds. Each entry takes 40 bytes plus its key.
+/// The maximum number of objects or digests in one page of a handoff.
 pub const HANDOFF_PAGE_OBJECTS: usize = 500;
 /// How many partition handoffs a node runs at a time. The limit leaves the node capacity for other
 /// work.
@@ -34,7 +34,7 @@ pub const PEER_FRAME_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The maximum size of a message of several frames: the largest possible object and its envelope.
 pub const PEER_MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 1024 * 1024;
 /// How many bytes of a frame's body are allocated at a time. The buffer grows only as data arrives,
-/// so a header that overstates the length wastes no memory.
+/// so a header that overstates the length cannot force a large allocation.
 pub const FRAME_ALLOCATION_STEP_BYTES: usize = 64 * 1024;
 
 /// The maximum number of nodes to which a node keeps connections. No current installation comes

@@ -23,8 +23,8 @@ pub const RECORD_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// the replicas could never converge. Such a record still fits into a segment.
 pub const MERGED_RECORD_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
 
-/// How many bytes may be acknowledged but not yet in the index. They are held in memory, so beyond
-/// this new writes are refused with 503.
+/// The maximum size of the writes that are acknowledged but not yet in the index. They are held in
+/// memory, so once the limit is reached, new writes are refused with 503.
 pub const UNINDEXED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// If the index stalls for this long, the process exits so that a fresh start replays the journal.

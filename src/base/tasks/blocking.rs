@@ -20,8 +20,8 @@ use crate::{allocator, tasks};
 /// has its own concurrency limit. This maximum exceeds the sum of those limits, so short work
 /// always finds a thread.
 const THREADS_MAX: usize = 128;
-/// A thread exits after it has been idle for this long. It is longer than the interval of the
-/// node's frequent periodic checks, so that those checks do not start a new thread each time.
+/// An idle thread exits after this time, unless it is the last one. The node's frequent periodic
+/// checks run at shorter intervals, so they do not start a new thread each time.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1200);
 
 static POOL: OnceLock<Arc<Pool>> = OnceLock::new();

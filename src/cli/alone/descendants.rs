@@ -58,7 +58,7 @@ pub(super) fn signal_all(signal: Signal) {
 }
 
 /// Kills all descendants. Repeats until the kernel reports that no child is left, because a process
-/// may fork during a pass.
+/// may fork during a pass. Fails if any are left after `KILL_TIMEOUT`.
 pub(super) async fn kill_all() -> io::Result<()> {
     let started_at = time::mono();
     while reap(|_, _| ()) {

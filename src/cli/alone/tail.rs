@@ -108,9 +108,8 @@ impl OutputTail {
         Ok(pipe)
     }
 
-    /// After the command has ended, waits until all its output is forwarded. An unrelated process
-    /// may hold a pipe open forever, so this gives up if three consecutive checks, one second
-    /// apart, find no write in progress.
+    /// Waits until all output of the finished command is forwarded. Gives up after about three
+    /// seconds without a write in progress, because another process may hold a pipe open forever.
     pub(super) async fn drain(&mut self) {
         let mut idle_seconds = 0;
         while idle_seconds < 3

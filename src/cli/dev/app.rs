@@ -179,8 +179,8 @@ impl DevApp {
                     log_cursor = page.next;
                     self.deploy_if_changed().await;
                 }
-                // Try the next node. If this node has exited, `super::watch_nodes` reports the
-                // exit.
+                // Try the next node. The error is ignored, because `super::watch_nodes` reports any
+                // node that has exited.
                 Err(_) => self.nodes.rotate_left(1),
             }
 

@@ -30,8 +30,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two checks of a node's readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The environment variable that limits the disk space for automatic backups in the data directory.
-/// Dev nodes get 0 by default, which turns those backups off. Forcing `backup_dir` to `off` would
-/// also do that, but a developer could then not enable backups by changing that setting.
+/// It defaults to 0 for dev nodes, which turns those backups off. Unlike forcing `backup_dir` to
+/// `off`, this still lets a developer enable backups by setting `backup_dir`.
 const BACKUP_SPACE_VARIABLE: &str = "RINGFORT_BACKUP_SPACE";
 
 /// One node of the dev cluster, with its process once it is started.

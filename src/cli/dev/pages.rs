@@ -37,9 +37,9 @@ impl WebPort {
         // If an earlier run configured the preferred port, the node may already listen on it.
         let is_configured =
             config_text.contains(&format!("web_port = \"{}\"", self.preferred_port));
-        // The port is usable if it is free or this node holds it. A URL for the pages is taken as
-        // proof that the node holds it. The request is retried, because the node reports that URL
-        // only after it has loaded the app.
+        // The port is usable if it is free or this node already listens on it. Assume the latter if
+        // the node reports a URL for the pages. Retry that request, because the node has no such
+        // URL until it has loaded the app.
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred_port)).is_ok()
             || (is_configured && with_retries(|| fetch_web_url(&self.client)).await.is_ok());
         let port_setting = if is_usable {

@@ -46,7 +46,7 @@ pub(super) fn fault_tolerance_message(
 /// Summarizes an import.
 ///
 /// # Errors
-/// Returns the same summary as an error if every row was rejected.
+/// Fails if every row was rejected. The error contains the summary.
 pub(super) fn import_summary(
     import: &ImportArguments,
     report: &ImportReport,

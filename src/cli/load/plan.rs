@@ -1,8 +1,9 @@
 //! The schedule of a load run: which device sends which request, and when. This module does no I/O,
 //! and the same seed produces the same schedule.
 //!
-//! The request times form a Poisson process, which models many independent devices. Each request's
-//! device is chosen uniformly at random.
+//! If a request rate is set, the request times form a Poisson process, which models many
+//! independent devices. Each request's device is chosen uniformly at random, unless the schedule is
+//! sequential.
 
 use std::time::Duration;
 

@@ -69,8 +69,8 @@ pub struct WorkArguments {
 }
 
 struct Worker<'w> {
-    /// Creates a client. The worker calls this function for each request, rather than once at
-    /// startup, because it can fail at boot until the Ringfort node has started.
+    /// Creates a client. It is called for each request, because at boot it can fail until the
+    /// Ringfort node has started.
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
     /// The deduplication key of the last printed message. It prevents printing the same message
@@ -598,8 +598,8 @@ impl Worker<'_> {
             job.start_within_ms
                 .map_or(self.lease_duration(), time_left_of)
         };
-        // The lease lasts at least until the job's start deadline, and at least `--lease` from
-        // `requested_at`. Take the later of these two bounds.
+        // There are two lower bounds on when the lease expires: `start_within_ms` and `--lease`,
+        // both counted from `requested_at`. Take the later one.
         let mut min_lease_left = time_left_to_start().max(time_left_of(self.options.lease));
 
         // Renew the lease now if it might expire soon, so that the command is not killed just after

@@ -109,8 +109,8 @@ pub(super) async fn run(
     })
 }
 
-/// Prints the ids of delivered events that are not in `received_ids`. Nothing else is written to
-/// standard output, so that the output can be passed to `ringfort sink resend --ids`.
+/// Prints the ids of delivered events that are not in `received_ids`. Unless `as_json` is set,
+/// standard output holds only these ids, so it can be passed to `ringfort sink resend --ids`.
 async fn report_missing_ids(
     client: &Client,
     sink: &SinkName,

@@ -141,9 +141,10 @@ pub(super) async fn run(
 }
 
 impl Consumer<'_> {
-    /// Whether the sink has no events left. An empty batch does not prove that, because the sink
-    /// may still be generating events for existing values, or another consumer may hold unconfirmed
-    /// events. Unconfirmed events are delivered again if their consumer crashes.
+    /// Whether the sink has no events left. Fails if it has some but is paused.
+    ///
+    /// An empty batch does not prove that the sink is empty. The sink may still be generating
+    /// events for existing values, or another consumer may crash before it confirms its events.
     async fn is_sink_empty(&mut self) -> Result<bool, Failure> {
         let sink: SinkView = self.request_json(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();

@@ -45,9 +45,9 @@ pub struct DurabilityChecker {
     leader_contact_required_after: Instant,
     loss_reported_at: Option<Instant>,
     safe_term_requested_at: Option<Instant>,
-    /// The other Raft voters, according to a peer with a newer Raft log. They can differ from the
-    /// voters in this node's log after a forced recovery of the Raft group. This node has to ask a
-    /// peer, because its own log accepts no entries until it is verified.
+    /// The other Raft voters, according to a peer with a newer Raft log. This node's own list may
+    /// be outdated after a forced recovery of the Raft group, because its log accepts no entries
+    /// until it is verified.
     newer_voters: Option<BTreeSet<NodeId>>,
     voters_requested_at: Option<Instant>,
 }
@@ -325,8 +325,8 @@ impl DurabilityChecker {
             // Forget which partitions were merged, so that all of them are pulled again.
             let clear_ring_state = |ring_state: &mut Marks| {
                 ring_state.merged_partitions.clear();
-                // A purge floor marks the last tombstone purge that this node agreed to. The data
-                // that survived the loss may predate that purge.
+                // Also forget the purge floors (the last tombstone purges that this node agreed
+                // to), because the data that survived the loss may predate those purges.
                 ring_state.purge_floors.clear();
             };
             *self.durability.pruned_layout_version.lock() = None;
@@ -388,9 +388,8 @@ impl DurabilityChecker {
         self.finish_refill().await
     }
 
-    /// Raises the fencing token counter of every register, a bucket of locks. A partial refill may
-    /// have missed the latest token. Without the raise, a register could issue that token again,
-    /// although each new lock holder needs a higher one.
+    /// Raises the fencing token counter of every register (a bucket of locks). A partial refill may
+    /// have missed the latest token, so the register could otherwise issue the same token twice.
     async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {

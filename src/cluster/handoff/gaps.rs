@@ -2,8 +2,8 @@
 //! (see `store::gaps`). The node refills a gap by copying its keys from the other owners, and
 //! serves all other keys meanwhile.
 //!
-//! A key is lost while a gap prevents this node from reading it. This node takes part in no quorum
-//! for a lost key, so the local copy does not change during the refill.
+//! A key counts as *lost* as long as a gap prevents this node from reading it. This node takes no
+//! part in the quorums for a lost key, so the local copy does not change during the refill.
 //!
 //! Each lost key is copied from N-W+1 other owners (the sources), where N is the number of replicas
 //! and W the write quorum. An acknowledged write is missing from at most N-W owners, so at least

@@ -24,7 +24,7 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::open::DiskStore;
 
 /// The maximum total size of the objects in one page. A page of this size, with its encoding
-/// overhead, still fits in one network frame.
+/// overhead, still fits in one network frame. A larger object gets a page of its own.
 pub(super) const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
 /// The maximum total size of the objects that are read for one page of digests. A digest is a key
 /// with its object's content hash.
@@ -51,10 +51,9 @@ impl Handoff {
 
     /// Whether this node may serve pages of `partition`.
     ///
-    /// A node that has lost data serves what it has left, so that others can recover from
-    /// incomplete copies. It does so only once the layout records the loss, which raises the
-    /// partition's epoch (the version of its assignment). A requester that is unaware of the loss
-    /// is then refused for its old epoch, and cannot mistake the copy for a complete one.
+    /// A node that has lost data may serve what it has left, but only once the layout records the
+    /// loss. Recording it raises the partition's epoch (assignment version), and requests with an
+    /// older epoch are refused. So no requester can mistake the incomplete copy for a complete one.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_be_source(view, partition)

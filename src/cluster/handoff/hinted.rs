@@ -136,8 +136,9 @@ impl Handoff {
                 continue;
             }
 
-            // Read the purge floor before the object. It rises with each tombstone purge, so the
-            // receiver can refuse an object that was read before a purge.
+            // The purge floor is a per-partition value that rises when tombstones are purged. Read
+            // it before the object, so that the receiver can refuse an object that predates a
+            // purge.
             let purge_floor = self.store.purge_floor(key.partition());
             // Check durability before the read too. If the key's last write is not durable yet, the
             // object may lack that write, so the key does not count as delivered.

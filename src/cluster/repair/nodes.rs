@@ -32,8 +32,8 @@ pub struct NodeConvergence {
     pub name: String,
     pub verdict: AgreementVerdict,
     /// The parts of the node's state that disagree with other nodes. Stored data is compared with
-    /// each other owner's copy. The other parts are compared with the majority of the nodes that
-    /// have the same `digested` index.
+    /// the copies of the other owners. The remaining parts are compared with the majority of the
+    /// nodes that have the same `digested` index.
     pub differs_in: Vec<Part>,
     /// The number of Raft log entries by which the node lags behind the most advanced node.
     #[serde(rename = "behind")]

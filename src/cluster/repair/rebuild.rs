@@ -1,7 +1,8 @@
-//! Restarts this node if some of its files were deleted while it was running. At the next start,
-//! the node detects what is lost and refills it: it copies the data back from the other owners.
-//! Until the restart, the process can still serve from its open files. The node therefore restarts
-//! only when the cluster can serve requests without it.
+//! Restarts this node if some of its files were deleted while it was running. The next start
+//! detects the loss, and copies the data back from the other replicas.
+//!
+//! The running process can still serve from its open files, so the restart waits until the cluster
+//! can do without this node.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -93,9 +94,8 @@ impl MissingFilesRecovery {
         Ok(())
     }
 
-    /// Fails unless all peers have found their disks intact, in checks that began after
-    /// `earliest_check_at`. The refill depends on the peers' data being readable. A peer's last
-    /// daily disk check (scrub) does not prove that, because damage may have occurred since.
+    /// Fails unless every peer has passed a disk check that began after `earliest_check_at`. The
+    /// lost data will be copied from the peers, and an older check could have missed recent damage.
     async fn check_peer_disks(&self, earliest_check_at: Instant) -> Result<(), RestartBlocker> {
         let request = DiagnosisQuery::TablesIntact {
             max_age_ms: time::millis(earliest_check_at.elapsed()),
@@ -119,8 +119,8 @@ impl MissingFilesRecovery {
             return Err(RestartBlocker::StillNeeded);
         }
 
-        // All other owners must be healthy. If one is down or has lost files, the refill would wait
-        // for it, and this node would serve nothing meanwhile.
+        // All other replicas must be healthy. If one is down or has lost files too, the recovery
+        // would wait for it, and this node would serve nothing meanwhile.
         let state = self.control.state();
         let serving_nodes = self.cluster.serving_nodes();
         let is_healthy =

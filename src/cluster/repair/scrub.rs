@@ -1,10 +1,10 @@
-//! Schedules the scrub (`store::partition::summaries::scrub`), which reads all stored data once a
-//! day to find disk damage. Two urgent jobs take priority over the daily pass: finding the extent
-//! of new gaps (destroyed key ranges), and rebuilding missing Merkle trees. The store keeps those
-//! trees in its `summaries`.
+//! Schedules the scrub, which reads all stored data once a day to find disk damage. The reading
+//! itself is in `store::partition::summaries::scrub`. Two jobs take priority over the daily pass:
+//! - Finding the extent of each new *gap*, a key range that damage has destroyed.
+//! - Rebuilding missing Merkle trees, which the store keeps in its `summaries`.
 //!
-//! On a running node, only the scrub replaces a damaged table (a file of the LSM tree). A read or
-//! compaction that finds damage merely triggers a check of the files.
+//! A *table* is a file of the LSM tree. On a running node, only the scrub replaces a damaged table.
+//! A read or compaction that finds damage merely triggers a check of the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -127,8 +127,9 @@ impl Scrubber {
         self.requested_partitions.lock().insert(partition);
     }
 
-    /// Whether a recent full check found no damage. A check is recent if it began within the last
-    /// `max_age_ms`. If there is no recent check, requests one and returns false.
+    /// Whether a recent full check has ended, and no partition is unreadable or has a gap. A check
+    /// is recent if it began within the last `max_age_ms`. Without a recent check, requests one and
+    /// returns false.
     pub fn are_tables_intact(&self, max_age_ms: u64) -> bool {
         let mut full_check = self.full_check.lock();
         if let FullCheck::Ended { started_at } = *full_check

@@ -158,9 +158,9 @@ impl Repair {
         self.cluster.is_serving() && self.handoff.may_be_source(view, partition)
     }
 
-    /// Returns the bytes of data in the partitions that this node owns, or `None` until all of them
-    /// have a Merkle tree. The size of the files on disk is not used, because they also hold
-    /// obsolete data.
+    /// Returns the bytes of data in the partitions that this node owns, or `None` while any of them
+    /// is incomplete or has no Merkle tree. The size of the files on disk is not used, because they
+    /// also hold obsolete data.
     pub fn owned_bytes(&self) -> Option<u64> {
         let view = self.control.view();
         let local_node = self.cluster.identity.node;

@@ -9,7 +9,9 @@ use super::{ListView, RingView, is_counted_owner};
 use ringfort_base::id::NodeId;
 
 impl RingView {
-    /// The number of partitions whose data `node` still has to receive.
+    /// The number of partitions for which `node` is one of the first three owners and still lacks
+    /// the data. If no partition lacks such a copy on any node, returns the count in `node`'s
+    /// pending transfer instead.
     pub fn arriving_at(&self, node: NodeId) -> usize {
         if self.partitions_missing_a_copy() == 0 {
             let transfer = self.transfers.iter().find(|transfer| transfer.to == node);
@@ -22,8 +24,8 @@ impl RingView {
             .count()
     }
 
-    /// The number of partitions whose data at least one owner still has to receive. If there are
-    /// none, the number of partitions that are changing owners.
+    /// Returns `partitions_missing_a_copy`, or if that is 0, the number of partitions that are
+    /// changing owners.
     pub fn moving_partition_count(&self) -> usize {
         match self.partitions_missing_a_copy() {
             0 => self.phases.dual_write + self.phases.read_next,
@@ -32,7 +34,8 @@ impl RingView {
     }
 
     /// The number of partitions whose data is missing on one of their first three owners. Three is
-    /// only the default replica count, so other buckets may still be moving data when this is 0.
+    /// the default replica count. Buckets with more replicas may still be moving data when this is
+    /// 0.
     fn partitions_missing_a_copy(&self) -> usize {
         let partitions = self.partitions.iter();
         partitions

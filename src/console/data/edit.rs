@@ -64,7 +64,7 @@ pub struct Editor {
     /// The initial value of `ttl`: the remaining time to live, rounded. If the user leaves `ttl`
     /// unchanged, the value keeps its exact expiry time.
     pub ttl_shown: String,
-    /// Whether an empty content type is inferred from the text, as JSON or plain text.
+    /// Whether to infer the content type (JSON or plain text) if the user leaves that field empty.
     pub infers: bool,
     /// Whether the stored value's lines end in CR LF. Browsers submit every line end as CR LF, so a
     /// hidden field must record the original line ends.

@@ -49,8 +49,8 @@ impl<'de> Deserialize<'de> for JsonMembers {
     }
 }
 
-/// Converts a JSON text to form fields. The list is empty if the value is not a flat object, or if
-/// a round trip through a form would alter it.
+/// Converts a JSON text to form fields. The list is empty if the value is not a flat object, has
+/// more than `FIELDS_MAX` members, or would be altered by a round trip through a form.
 pub fn from_json(text: &str) -> Vec<Field> {
     let members = serde_json::from_str::<JsonMembers>(text)
         .map(|members| members.0)

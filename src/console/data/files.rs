@@ -25,8 +25,8 @@ use ringfort_runtime::error::NodeError;
 pub const UPLOAD_PATH: &str = "/data/{bucket}/upload";
 pub const DELETE_FILE_PATH: &str = "/data/{bucket}/delete-file";
 
-/// The limit on the HTML size of the table's rows. It keeps the whole page within 150 KiB, even
-/// with long keys.
+/// The table ends once the estimated HTML of its rows exceeds this size. This keeps the whole page
+/// within 150 KiB, even with long keys.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
 /// The estimated size of a row's HTML, without its key.
 const ROW_MARKUP_BYTES: usize = 1024;

@@ -36,7 +36,7 @@ struct Answers {
     partition_by: PartitionBy,
 }
 
-/// Whether confirmed data may be lost when machines fail.
+/// Whether acknowledged writes may be lost when machines fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LossTolerance {
     Acceptable,

@@ -44,7 +44,8 @@ pub struct RuntimeView {
     /// Why the last request for the report failed, or `None` if it succeeded. After a failure,
     /// `report` may still hold an earlier report.
     fetch_error: Option<&'static str>,
-    /// Which peers store the machine's black box, and the machine's last minutes if it is down.
+    /// Which peers store the machine's black box. If the machine is down, this also holds the log
+    /// and metrics of its last minutes.
     black_box_records: Arc<BlackBoxRecords>,
 }
 

@@ -48,8 +48,8 @@ pub struct Sighting {
     pub standing: Standing,
     /// When the presence id came online. For a departed id, when it went offline.
     pub at: String,
-    /// The time to live of the presence record, or empty for a departed id. The page shows it as an
-    /// upper bound on the age of the last report, because only the machine that holds the record
+    /// The time to live of the presence record, or empty for a departed id. The last report is at
+    /// most this old. The page shows this bound because only the machine that holds the record
     /// knows the exact age.
     pub ttl: String,
 }

@@ -97,8 +97,8 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
                 );
             }
             (_, None) | (ControlKind::File | ControlKind::Hidden | ControlKind::Button, _) => {}
-            // After a conflict, keep the freshly rendered version. The user has now seen the
-            // conflict, so the next submission may overwrite the other change.
+            // After a conflict, leave the version field at the currently stored version. The user
+            // has now seen the conflict, so the next submission may overwrite the other change.
             (ControlKind::Version, _) if is_conflict => {}
             (ControlKind::Secret, Some("")) => {}
             (ControlKind::Secret, Some(_)) => clear_secret(&mut document[*id], name, problem),

@@ -25,8 +25,8 @@ use ringfort_proto::resource::ResourceKind;
 
 pub const PATH: &str = "/settings/backups/to-time";
 
-/// How long before a timeline entry the suggested restore time lies. The margin is needed because
-/// the entry's timestamp may be slightly later than the first write of the action that it records.
+/// The suggested restore time is this much earlier than the timeline entry. An entry's timestamp
+/// may be slightly later than the first write of the action that it records.
 const TIMELINE_MARGIN_MS: u64 = 2000;
 
 #[derive(Template)]

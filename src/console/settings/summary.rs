@@ -21,7 +21,7 @@ struct FeatureCard {
     path: &'static str,
     /// The permission needed to open the page at `path`.
     required_permission: Need,
-    /// The feature counts as set up if one of these settings has a value.
+    /// The settings from which `card_value` decides whether the feature is set up.
     setting_keys: &'static [&'static str],
 }
 

@@ -146,8 +146,9 @@ impl Inner {
         }
 
         // A higher generation means that an operator has chosen the leader's history in a disaster
-        // recovery. If the logs can still be compared, accept that leader even if they have
-        // diverged. Its snapshot will replace this node's state.
+        // recovery. Accept that leader even if the logs have diverged, because its snapshot will
+        // replace this node's state. The exception is a summary that no longer reaches back far
+        // enough to compare the logs, for which `contains` returns `None`.
         let local_summary = self.client.log_summary();
         let is_chosen_by_recovery = leader_generation > self.client.generation()
             && leader_summary.contains(&local_summary).is_some();

@@ -185,7 +185,8 @@ impl Inner {
         .await;
     }
 
-    /// Sends a command to the leader. Without a response, the result is `Unknown`.
+    /// Sends a command to the leader. Returns `NotLeader` if the command could not be sent, and
+    /// `Unknown` if it was sent but no response arrived.
     async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> ProposalOutcome {
         let encoded_command = command.to_bytes();
         let response_timeout = time_left(deadline) + self.commit_timeout(encoded_command.len());

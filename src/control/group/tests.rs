@@ -396,9 +396,8 @@ impl Cluster {
         eventually("a leader", || agreed_leader(&groups)).await
     }
 
-    /// Reconciles the Raft membership until it consists of `nodes`, as seen by each of them that is
-    /// running. Three of them become voters, or one if there are fewer than three. The rest become
-    /// learners.
+    /// Makes `nodes` the Raft members, and waits until the running ones see the new membership.
+    /// Three nodes become voters, or one if there are fewer than three. The rest become learners.
     async fn reconcile_members(&self, nodes: &[u64]) {
         let (members, live_nodes) = reconcile_arguments(nodes);
         let voter_count = if nodes.len() < 3 { 1 } else { 3 };

@@ -104,12 +104,11 @@ impl Inner {
         }
     }
 
-    /// Returns the vote with which this node makes a leader below `safe_term` step down. Returns
-    /// `None` unless the vote guard is `CatchingUp`.
+    /// Returns the ballot with which this node makes a leader step down if the leader's term is
+    /// below `safe_term`. Returns `None` unless the vote guard is `CatchingUp`.
     ///
-    /// `safe_term` is the lowest term in which this node cannot have voted before it lost its data.
-    /// A leader of an earlier term must be replaced, because this node may have cast a vote in that
-    /// term and forgotten it.
+    /// `safe_term` is the lowest term in which this node cannot have voted. In any earlier term, it
+    /// may have cast a vote that it has since lost with its data.
     pub(super) fn fencing_ballot(&self) -> Option<Ballot> {
         match self.vote_guard() {
             VoteGuard::CatchingUp { safe_term } => Some(Ballot {

@@ -2,9 +2,9 @@
 //! the backup [copy] of the Raft state machine, and the intact record groups in the log. A record
 //! group is the set of records that one disk sync wrote.
 //!
-//! A *member* here is a node of a multi-node cluster. It keeps only the entries that are certainly
-//! committed, and does not vote until the leader has resent the rest. Nothing is lost, so a member
-//! repairs itself when it starts.
+//! A *member* here is a node of a multi-node cluster. A member repairs itself at startup, because
+//! the repair loses nothing: it keeps the entries that are certainly committed, and the leader
+//! resends the rest. The member does not vote until then.
 //!
 //! In a single-node cluster, no peer can resend entries. The repair then applies every readable
 //! entry, and runs only after an operator has accepted the loss.
@@ -296,9 +296,10 @@ impl DamagedDirectory {
         quarantine_dir: &Path,
         read_evidence: &EvidenceReader<'_>,
     ) -> Result<Vec<String>, JournalError> {
-        // Read the version of the partition layout that this node last adopted. If `journal/marks`
-        // is damaged, use 0: the version matters only if the backup copy is missing too.
-        // `ringfort doctor` reports the damaged file separately.
+        // Read the version of the partition layout that this node last adopted. It reveals earlier
+        // recoveries that the salvaged state lacks, so it matters only if the backup copy is
+        // missing. If `journal/marks` is damaged, use 0; `ringfort doctor` reports that damage
+        // separately.
         let adopted_layout_version = MarksFile::open(&self.journal_dir())
             .map_or(0, |marks| marks.read(|marks| marks.adopted_layout_version));
         let mut repair = SingleNodeRepair {

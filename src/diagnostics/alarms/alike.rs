@@ -27,8 +27,8 @@ impl Alarms {
             .collect()
     }
 
-    /// If every machine raises the same alarm about itself, appends a note to each of those alarms.
-    /// The note suggests a shared cause.
+    /// Appends a note that suggests a shared cause to the alarms that every machine raises about
+    /// itself. `cluster_wide_codes` decides which alarms qualify.
     pub(super) fn add_cluster_wide_notes(&self, alarms: &mut [Alarm]) {
         let member_ids = self.member_ids();
         let local_node = self.cluster.identity.node;

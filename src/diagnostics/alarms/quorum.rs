@@ -1,6 +1,8 @@
 //! Raises alarms if too few nodes are up for a quorum. Reads and writes need a quorum of a
 //! partition's replicas. Changes to the cluster's configuration need a quorum of the Raft group's
-//! voters. Each alarm names the missing nodes.
+//! voters.
+//!
+//! Also raises alarms if the Raft group has no leader, or if Raft logs have diverged.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -159,7 +159,8 @@ fn is_keyword(text: &str) -> bool {
         .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
 }
 
-/// Treats each string in `value` as one name, which becomes a pseudonym if names are hidden.
+/// Redacts a string, or each string in an array, as one name, which becomes a pseudonym if names
+/// are hidden. Leaves JSON objects unchanged.
 fn redact_as_names(value: &mut Value, name_redactor: &mut NameRedactor) {
     match value {
         Value::String(text) => *text = name_redactor.redact_name(&without_secrets(text)),

@@ -26,8 +26,8 @@ mod network;
 #[cfg(test)]
 mod tests;
 
-/// The maximum number of past events of one kind that the findings list. Removals and staged
-/// versions may have twice as many entries.
+/// The maximum number of past events of one kind that the findings list. The lists of destructive
+/// changes and of scheduled document versions may be twice as long.
 const PAST_EVENTS_MAX: usize = 8;
 /// The number of stack frames that are shown, enough to identify the caller.
 const FRAMES_MAX: usize = 3;
@@ -204,8 +204,8 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .copied()
         .filter(|alarm| causing_alarm(&alarms, alarm).is_none())
     {
-        // Do not group codes with `has_common_cause`, such as the alarm about an invalid access
-        // token. Alarm collection has already merged those that share a cause.
+        // An alarm whose code `has_common_cause` gets a group of its own. Any such alarms that
+        // share a cause were already merged when the alarms were collected.
         let has_common_cause =
             Code::from_name(&text_at(root, "/code")).is_some_and(Code::has_common_cause);
         let is_same_problem = |other: &&Value| {

@@ -14,7 +14,7 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::TOKEN_AREAS_MARKER;
 use ringfort_proto::resource::{USERS_LABEL, VISITORS_LABEL};
 
-/// Names shorter than this are not hidden within a text, because they would also match ordinary
+/// Texts are not searched for names shorter than this, because such names would also match ordinary
 /// words.
 const NAME_BYTES_MIN: usize = 2;
 /// Words that are common in Ringfort's messages. If a customer uses one as a name, such as a bucket
@@ -47,8 +47,8 @@ pub enum NameRedactor {
 
 /// The names of one cluster, and their pseudonyms.
 pub struct Pseudonyms {
-    /// The key for deriving pseudonyms. It is a secret of the cluster, so a name has the same
-    /// pseudonym in every bundle.
+    /// The secret key from which pseudonyms are derived. It is fixed for the cluster, so a name has
+    /// the same pseudonym in every bundle.
     key: HmacKey,
     /// Finds all known names in a text.
     name_finder: Option<AhoCorasick>,
@@ -184,7 +184,8 @@ impl NameRedactor {
         )
     }
 
-    /// Replaces the whole value `name` with its pseudonym, if names are hidden.
+    /// Replaces the whole value `name` with its pseudonym, if names are hidden. An empty name and
+    /// the built-in labels for web users and visitors stay unchanged.
     pub fn redact_name(&mut self, name: &str) -> String {
         match self {
             Self::Shown => name.to_owned(),

@@ -40,8 +40,8 @@ pub struct ExitDetails<'a> {
     pub killed_by_watchdog: bool,
     /// What the threads of the hung process were waiting for.
     pub thread_states: &'a [String],
-    /// `Some` if the kernel's OOM killer ended the process. The inner value is the cgroup's memory
-    /// limit in bytes, if there is a limit.
+    /// `Some` if the kernel's OOM killer ended this process or another one in its cgroup. The inner
+    /// value is the cgroup's memory limit in bytes, if there is a limit.
     pub oom_kill_with_limit: Option<Option<u64>>,
     /// Whether the OOM killer is known to have been inactive while this process ran.
     pub is_oom_kill_ruled_out: bool,
@@ -196,7 +196,7 @@ impl ExitDetails<'_> {
 }
 
 /// Returns the name of the thread if it is in an uninterruptible wait, usually for a disk.
-/// `thread_state` is a line from [`ringfort_runtime::procfs::thread_states`].
+/// `thread_state` is a line from [`ringfort_runtime::procfs::describe_threads`].
 fn disk_waiter_name(thread_state: &str) -> Option<&str> {
     let (name, state) = thread_state.split_once(' ')?.1.split_once(": ")?;
     state.starts_with('D').then_some(name)

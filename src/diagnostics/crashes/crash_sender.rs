@@ -26,8 +26,8 @@ use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::identity::{IdentityError, peer};
 use ringfort_store::{data_dir, identity};
 
-/// The timeout for one peer. It covers connecting, the TLS handshake, and the peer's fsync of the
-/// report.
+/// The timeout for one address of a peer. It covers connecting, the TLS handshake, and the peer's
+/// fsync of the report.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const PEER_LIST_BYTES_MAX: usize = 256 * 1024;
 

@@ -53,7 +53,8 @@ impl Timeline {
         }
     }
 
-    /// The latest report of a fatal crash of this node, if there is one since `since_ms`.
+    /// The latest report of a fatal crash of this node since `since_ms`. Ignores reports dated
+    /// implausibly far in the future.
     async fn fatal_report_since(&self, since_ms: u64) -> Option<Short> {
         let local_node = self.cluster.identity.node;
         let reports = crashes::list_stored_reports(self.disk.dir())

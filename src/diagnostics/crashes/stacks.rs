@@ -34,9 +34,9 @@ mod handler;
 mod tests;
 mod unwind;
 
-/// The environment variable with the stack buffer's file descriptor. The leading underscore avoids
-/// the prefix of settings, `RINGFORT_`. Without it, a new binary that inherits the environment
-/// during an upgrade would report an unknown setting.
+/// The environment variable with the stack buffer's file descriptor. It starts with an underscore
+/// because variables that start with `RINGFORT_` are settings. A new binary that inherited such a
+/// variable during an upgrade would report an unknown setting.
 pub const STACK_BUFFER_FD_ENV: &str = "_RINGFORT_STACKS";
 
 /// The name of the async runtime's threads.

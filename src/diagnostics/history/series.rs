@@ -39,8 +39,8 @@ const MINUTE_SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 const MINUTE_SAMPLES_MAX: usize = 1440;
 /// The number of one-hour samples. They cover a month and take about 140 KiB.
 const HOUR_SAMPLES_MAX: usize = 720;
-/// How often the one-minute and one-hour samples are saved (about 150 KiB when encoded). A crash
-/// loses at most this much of the charts.
+/// How often the one-minute and one-hour samples are saved. A crash loses the samples since the
+/// last save. Each save writes about 150 KiB.
 const HISTORY_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 const FINE_SAMPLES_PER_MINUTE: usize = 12;
 /// The shortest history that allows a forecast of disk usage. In a shorter one, the preallocation

@@ -54,7 +54,7 @@ pub struct Trends {
     subsystems: Subsystems,
     timeline: Arc<Timeline>,
     crash_reports: Arc<CrashReports>,
-    /// The number of outcomes in each series.
+    /// The number of outcomes in each series. Also holds gauges, such as the open connections.
     counts: Arc<HistoryFile<History>>,
     /// The summed durations of each series, in milliseconds.
     durations: Arc<HistoryFile<History>>,

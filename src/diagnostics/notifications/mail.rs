@@ -534,9 +534,11 @@ fn describe_alarms(alarms: &[Alarm]) -> String {
     alarms.iter().map(describe).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns how many bytes of a file fit into one mail, along with `text_bytes` of text. Base64
-/// encodes 57 bytes as a line of 78 bytes. The result is capped even if the relay's `size_limit` is
-/// high, because servers behind the relay may accept less.
+/// Returns how many bytes of a file to put into one mail that also has `text_bytes` of text. Base64
+/// encodes 57 bytes as a line of 78 bytes.
+///
+/// The result is at least `MAIL_PART_BYTES_MIN`. It is at most `MAIL_PART_BYTES_MAX` even if the
+/// relay's `size_limit` allows more, because servers behind the relay may accept less.
 fn part_bytes_for(size_limit: Option<usize>, text_bytes: usize) -> usize {
     let capacity_within = |size_limit: usize| {
         (size_limit.saturating_sub(HEADER_RESERVE_BYTES) / 78 * 57).saturating_sub(text_bytes)

@@ -96,7 +96,8 @@ fn resolve_ranges(tree: &ObjectTree, request_type: &Type, ranges: &[SearchRange]
     ranges.iter().map(resolve).collect()
 }
 
-/// Returns the first object after `start` and before `end`. An empty `end` sets no limit.
+/// Returns the first object between `start` and `end`. `start` is included only if `include_start`
+/// is set, and `end` never is. An empty `end` sets no limit.
 fn next_object(tree: &ObjectTree, start: &Oid, include_start: bool, end: &Oid) -> Option<VarBind> {
     let mut later_objects = tree
         .range(start.clone()..)

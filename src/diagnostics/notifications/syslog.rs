@@ -44,8 +44,8 @@ const BATCH_ENTRIES_MAX: usize = 5000;
 /// The maximum number of audit entries in one connection after a failure. It is lower than
 /// [`BATCH_ENTRIES_MAX`], so that even a slow server can finish a batch.
 const RETRY_BATCH_ENTRIES_MAX: usize = 500;
-/// After a failure, the last confirmed batch is sent again, along with those confirmed up to this
-/// long before it. A server that crashes may lose the messages that it has recently read.
+/// How far sending rewinds after a failure, measured back from the last confirmed batch. Confirmed
+/// batches are resent because a server that crashes may lose the messages it has recently read.
 const RESEND_WINDOW: Duration = Duration::from_secs(60);
 /// The limit on alarm messages that wait for the server. While the limit is reached, no further
 /// messages about raised or cleared alarms are queued.
@@ -57,8 +57,8 @@ const PENDING_ALARMS_MAX: usize = 1000;
 /// it causes only one resend. The second line is `SEQ HASH` for the `sessions` chain.
 const CURSOR_FILE: &str = "identity/syslog";
 
-/// The last sent entry of each chain that goes to syslog. The chain of access changes is not sent,
-/// because it only repeats entries of `all`.
+/// The last sent entry of each chain that goes to syslog. The audit log has a third chain, for
+/// access changes. It is not sent, because it only repeats entries of `all`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Cursor {
     all: Anchor,
@@ -258,8 +258,8 @@ impl Syslog {
         self.configuration.current().syslog.as_ref() != Some(server)
     }
 
-    /// Sends the pending messages, including any that appear while the connection is open. Returns
-    /// the cursor up to which the server has confirmed the entries.
+    /// Sends one batch of pending messages, including any that appear while the connection is open.
+    /// Returns the cursor up to which the server has confirmed the entries.
     async fn send_batch(
         &self,
         server: &SyslogServer,

@@ -36,8 +36,8 @@ const LOG_LINES_SHOWN: usize = 20;
 /// How many log lines are read to find the [`LOG_LINES_SHOWN`] lines of the overview. It is high
 /// because repetitive lines are skipped, and under load most lines may be repetitive.
 const LOG_LINES_SCANNED: usize = 4096;
-/// The free space that the node needs to start, for a journal segment and some index files. On a
-/// small disk, the requirement is capped at a twentieth of the disk's size.
+/// The space that a start takes up, for a journal segment and some index files. `free_bytes_needed`
+/// caps it on a small disk, and raises it to `reserve_bytes` if that is higher.
 const START_FREE_BYTES: u64 = 64 * 1024 * 1024;
 /// If the free space on a full disk grows by this much, somebody must have deleted files, so a
 /// restart is worth trying.
@@ -132,7 +132,7 @@ pub struct Overview {
     pub steps: Vec<StepView>,
     /// Quick checks of the disk.
     pub checks: Vec<Check>,
-    /// Crash reports of this node, newest first.
+    /// The most recent crash reports of this node, newest first.
     pub crashes: Vec<Short>,
     /// The last lines of the node's log.
     pub log: Vec<String>,

@@ -1,5 +1,5 @@
-//! Measures the serialized size of each component of the replicated Raft [`State`], such as "users"
-//! or "buckets". A component's data may be in the state's fixed fields, in its optional
+//! Measures the serialized size of each *piece* (named component) of the replicated Raft [`State`],
+//! such as "users" or "buckets". A piece's data may be in the state's fixed fields, in its optional
 //! [`Sections`], or in both.
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ pub(super) struct PieceSize {
     pub bytes: u64,
 }
 
-/// Returns the size of each component of the Raft state, by name.
+/// Returns the size of each piece of the Raft state, by name.
 pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
     // Destructure without `..`, so that a new field fails to compile until it is counted here.
     let State {
@@ -106,7 +106,7 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
             tasks.by_name.len(),
             size_if_used(tasks) + size_if_used(&tasks.sessions),
         ),
-        // These components are stored only in sections, whose bytes are added below.
+        // These pieces are stored only in sections, whose bytes are added below.
         ("app", sections.app.versions.len(), 0),
         ("documents", sections.documents.all.len(), 0),
         ("sources", sections.sources.len(), 0),
@@ -122,15 +122,15 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
         (name, PieceSize { entries, bytes })
     }));
 
-    // All remaining bytes count towards the component "settings". These bytes include the tags and
-    // lengths that frame the sections.
+    // All remaining bytes count towards the piece "settings", including the tags and lengths that
+    // frame the sections.
     let bytes = encoded_size(state).saturating_sub(pieces.values().map(|size| size.bytes).sum());
     let entries = ALWAYS_STORED_SETTINGS + sections.settings.len() as u64;
     pieces.insert("settings", PieceSize { entries, bytes });
     pieces
 }
 
-/// Returns the serialized size of the optional sections, summed by component name.
+/// Returns the serialized size of the optional sections, summed by piece name.
 fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
     let Sections {
         session_audit: _,

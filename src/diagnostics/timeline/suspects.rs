@@ -14,8 +14,8 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
 pub const SETTING_EFFECT_DELAY_MS: u64 = 3_600_000;
-/// If a problem's start is known only roughly, a change with immediate effect is linked to it only
-/// if the change came at most this long before.
+/// How long before a problem a linked change may have been made, if the problem's start is known
+/// only roughly. Some changes with a delayed effect use `SETTING_EFFECT_DELAY_MS` instead.
 const INEXACT_ONSET_WINDOW_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in the sampled request counts.
 const PROPAGATION_MS: u64 = 5_000;

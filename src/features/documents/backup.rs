@@ -22,8 +22,8 @@ pub struct SavedVersion {
     /// When the version was created.
     #[serde(rename = "made_ms")]
     pub created_ms: u64,
-    /// The end of the sealed history at the time of the backup. Up to this time, the history of all
-    /// documents is final.
+    /// The time up to which the history of all documents was sealed (could no longer change) when
+    /// the backup was made.
     #[serde(rename = "sealed_ms")]
     pub sealed_until_ms: u64,
     pub author: String,
@@ -32,7 +32,8 @@ pub struct SavedVersion {
     pub was_staged: bool,
     #[serde(rename = "cancelled")]
     pub is_cancelled: bool,
-    /// The content type and the body in base64, or `None` if the version removes the document.
+    /// The content type and the base64-encoded body. `None` if the version removes the document, or
+    /// if its body was lost.
     pub content: Option<(String, String)>,
     /// The body's metadata, set only if the body itself has been lost. `content` is then `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

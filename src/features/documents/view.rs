@@ -134,10 +134,11 @@ impl DocumentService {
             .collect()
     }
 
-    /// Returns the time that selects which version is shown as current. Until this node has
-    /// compared its clock with its peers' clocks, that is `sealed_until_ms`, up to which the
-    /// version history is final. Calling `now_ms` sooner would be unsafe: with a wrong clock, it
-    /// could switch this node to a future version permanently.
+    /// Returns the time that selects which version is shown as current.
+    ///
+    /// Until this node has checked its clock against its peers, this is `sealed_until_ms`, the time
+    /// up to which the version history is final. With a wrong clock, calling `now_ms` could
+    /// permanently switch this node to a future version.
     fn display_time_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
         if self.cluster.has_waited_for_clocks() {
             self.now_ms(documents)

@@ -324,7 +324,8 @@ impl Files {
     }
 
     /// Deletes the chunks of `dropped_uploads`. The caller must ensure that none of these uploads
-    /// can still become the file's current version. A failed deletion is queued for the next sweep.
+    /// can still become the file's current version. A failed deletion is queued for the next sweep,
+    /// or left to an orphan search if the queue is full.
     pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped_uploads: Vec<UploadExtent>) {
         for extent in dropped_uploads {
             if self.try_delete_upload(file, extent).await {

@@ -348,8 +348,9 @@ pub fn unverified_issuer(token: &str) -> Option<String> {
         .map(|claims: Claims| claims.iss)
 }
 
-/// Verifies a token's signature and format. The caller must check the validity period and the block
-/// list on every request.
+/// Verifies a token's signature and format. On every request, the caller must also check that the
+/// token is valid at this time and site, that the device is not blocked, and that the fleet still
+/// grants its access.
 pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
     install_provider();
     let (signing_input, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;

@@ -103,9 +103,9 @@ impl LastSeen {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             path,
-            // Only a save of the table clears `removals`, so schedule one. Until then, a restart
-            // would skip the saved contacts of the listed devices, even if they have made requests
-            // since their removal.
+            // Schedule a save if `removals` is non-empty or damaged, because only a save resets it.
+            // Without that save, the next start would discard the saved contact of each device in
+            // `removals`, even a contact made after the removal.
             has_unsaved_changes: removals.needs_table_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),

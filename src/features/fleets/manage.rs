@@ -469,8 +469,10 @@ pub fn backup_lines(state: &State) -> impl Iterator<Item = SavedFleet> {
 }
 
 /// Returns the commands that restore the saved fleets, and a label for each fleet that already
-/// exists with a different definition. For an existing fleet, the commands only add the saved
-/// blocked ids to its block list.
+/// exists with a different definition.
+///
+/// For an existing fleet, the commands only add the saved ids to its block list. A fleet without
+/// public keys does not count as existing, because an interrupted restore leaves such a fleet.
 fn plan_restore(
     state: &State,
     saved_fleets: &[SavedFleet],

@@ -18,9 +18,9 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::Share;
 
-/// How long this node must have tracked an unused bucket before a device's request may evict it,
-/// that is, disable its presence to free a slot. Each eviction is audited. Without this delay, a
-/// device that cycles through many buckets could flood the audit log.
+/// A device's request may evict an unused bucket (disable its presence) only after this node has
+/// tracked the bucket for this long. Each eviction is audited, so without this delay a device that
+/// cycles through many buckets could flood the audit log.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(60);
 
 impl TrackedBucket {
@@ -57,9 +57,11 @@ impl TrackedBucket {
 }
 
 impl Presence {
-    /// Makes room for one more bucket with presence. If the limit is reached, disables presence in
-    /// buckets that have no present ids. If that frees no slot, fails for an unscoped device token.
-    /// Other callers are refused later, by the command that enables presence.
+    /// Makes room for one more bucket with presence. At the limit, it disables presence in buckets
+    /// that have no present ids.
+    ///
+    /// If there is still no room, this fails only for an unscoped device token. For other callers,
+    /// the command that enables presence fails later.
     pub(super) async fn ensure_bucket_slot(
         self: &Arc<Self>,
         caller: &Caller,

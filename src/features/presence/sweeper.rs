@@ -88,9 +88,9 @@ impl Presence {
         let mut is_newly_enabled =
             tracked.rows_bucket_id >= self.first_new_bucket_id && tracked.roster.lock().is_none();
         loop {
-            // Record the gaps (key ranges that this node has lost) before reading the rows. A read
-            // that discovers a new gap fails before it has seen all intact rows, and must be
-            // retried soon. The new gap then makes `wait_for_gap_change` below return at once.
+            // Copy the gaps (key ranges that this node has lost) before reading the rows. If the
+            // read discovers a new gap, `wait_for_gap_change` below then returns at once. That
+            // quick retry is needed, because such a read fails before it has seen all intact rows.
             let gaps = self.store.gaps().all();
             let error = match self.watches.subscribe_internal(tracked.rows_bucket_id) {
                 Ok(changes) => {

@@ -1,7 +1,8 @@
-//! Counts the jobs of each queue, for the console, alarms, metrics and support bundle. A partition
-//! is scanned by its *primary*, which is its first reachable replica. Unchanged partitions are
-//! skipped. There is no stored counter, because every change of a job would then have to write a
-//! second key.
+//! Counts the jobs of each queue, for the console, alarms, metrics and support bundle. The counts
+//! come from scans, because a stored counter would add a second write to every change of a job.
+//!
+//! A partition is scanned by its *primary*, which is its first reachable replica. The primary
+//! caches the counts, so that it rarely has to rescan an unchanged partition.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, Range};
@@ -285,9 +286,9 @@ impl Queues {
 
     /// Counts the jobs in these partitions. Blocks the thread.
     ///
-    /// Also returns the rows that must be passed to [`Queues::advance_row`]: those with a timestamp
-    /// in the future, and those of archived jobs whose retention period has ended. Rows with
-    /// expired timers are found by a separate search.
+    /// Also returns the rows that need [`Queues::advance_row`], because their timestamp is in the
+    /// future or they hold a dead job whose retention period has ended. A separate search finds the
+    /// rows that need it because a timer has expired.
     fn scan(
         &self,
         queue: &Queue,

@@ -154,9 +154,11 @@ impl Queues {
         decode_stored_row(self.kv.strong().read(key).await?.as_ref())
     }
 
-    /// Enqueues a job on behalf of a running job. If the put has an idempotency key and an earlier
-    /// run already performed it, returns the saved job id. A put into a full group may use the
-    /// group's reserve.
+    /// Enqueues a job on behalf of a running job. A put into a full group may use the group's
+    /// reserve.
+    ///
+    /// If an earlier run performed the same idempotent put, returns the saved job id instead,
+    /// unless this run has cancelled jobs.
     pub(super) async fn put_from_job(
         &self,
         run: &JobRun,
@@ -232,7 +234,8 @@ impl Queues {
         if let Some(running_job_row) = self.read_group_row(&run.job).await?
             && running_job_row.fill_level() >= self.read_row(key).await?.fill_level()
         {
-            // Without this reserve, two full groups could wait for each other forever.
+            // The running job's own group is at least as full as the target. Without this reserve,
+            // jobs in two full groups could deadlock, each waiting for room in the other's group.
             return Ok(Reserve::Double);
         }
         if run.target_group_hashes.lock().contains(&group_hash) {

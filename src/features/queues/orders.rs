@@ -352,9 +352,9 @@ impl Queues {
             Box::pin(self.control.ensure_format_level(caller, FormatLevel::FOUR)).await?;
         }
 
-        // Audit the command, unless it is a cancellation or comes from the deployed app. Programs
-        // may cancel jobs as often as they enqueue them, which would flood the audit log. Commands
-        // from a console session are always audited.
+        // Audit every command from a console session. For other callers, do not audit cancellations
+        // or the deployed app's commands. Programs may cancel jobs as often as they enqueue them,
+        // which would flood the audit log.
         if command != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
             let (action, description) = match command {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),

@@ -243,9 +243,8 @@ impl Queues {
             return Ok(None);
         }
 
-        // For fairness, the worker gets a job from the same group only if no other group is ready.
-        // Search a second time if the finished job's own row is offered, as a lagging replica may
-        // do.
+        // For fairness, prefer any other ready row to the finished job's row. A lagging replica may
+        // still offer the finished job's row; if so, search once more.
         for _ in 0..2 {
             match self
                 .find_candidate_rows(queue, 1, true, &mut Vec::new())
@@ -625,9 +624,9 @@ impl Queues {
         }
     }
 
-    /// Unblocks the group of a job whose TTL ended while it was being leased, by reporting the job
-    /// as failed. The retry delay equals the allowed clock skew, so that after the delay every node
-    /// sees the job as expired.
+    /// Reports a job as failed because its TTL ended while it was being leased. Without the report,
+    /// the lease would block the job's group. The retry delay is the allowed clock skew, so every
+    /// node sees the job as expired before it could be retried.
     fn fail_expired_job(
         self: &Arc<Self>,
         queue: &Queue,

@@ -85,15 +85,14 @@ pub struct JobView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     pub content_type: String,
-    /// The body, if it is JSON.
+    /// The body, if it is JSON that every common parser accepts and its content type allows JSON.
     #[serde(
         default,
         deserialize_with = "embed::even_null",
         skip_serializing_if = "Option::is_none"
     )]
     pub value: Option<Box<RawValue>>,
-    /// The body, if it is UTF-8 text other than JSON. Also set for JSON with leading or trailing
-    /// white space, which `value` does not preserve.
+    /// The body as UTF-8 text, if `value` is absent or would lose leading or trailing white space.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
     /// The body in base64, if it is not UTF-8.

@@ -83,7 +83,8 @@ impl ProgramList {
 
     /// Chooses which running program, other than the current holder, should hold the lock at `key`
     /// next. Prefers programs that are enrolled for this register, and then programs with a URL.
-    /// Ties are broken by rendezvous hashing of the program's name, which survives a restart.
+    /// Ties are broken by rendezvous hashing of the program's name, so that restarting a program
+    /// does not change its rank.
     pub(super) fn next_holder(
         &self,
         sessions: &ProgramSessions,

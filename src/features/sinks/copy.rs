@@ -58,14 +58,14 @@ impl SinkService {
                 continue;
             }
 
-            // Copy one page per feed in each round, so that a feed with a full log does not block
-            // the other feeds.
             let assigned_feeds = if self.is_copy_leader() {
                 feeds_to_copy
             } else {
                 Vec::new()
             };
 
+            // Copy one page per feed in each round, so that a feed whose change log is full does
+            // not block the other feeds.
             let mut has_progressed = false;
             for (sink_name, (bucket, feed)) in assigned_feeds {
                 match self

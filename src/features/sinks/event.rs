@@ -138,9 +138,11 @@ impl<'e> Event<'e> {
     }
 }
 
-/// Returns the time of an event: the version's timestamp, or the logging time if the timestamp is
-/// implausibly far ahead of it. One write by a node with a fast clock also puts the key's later
-/// versions in the future, because a key's timestamps never decrease.
+/// Returns the time of an event. That is the version's timestamp, or the logging time if the
+/// timestamp is implausibly far ahead of it.
+///
+/// A key's timestamps never decrease, so after one write by a node with a fast clock, the key's
+/// later versions have future timestamps too.
 fn event_time_ms(change: &LoggedChange) -> u64 {
     let version_time_ms = change.version.written_at_ms();
     let is_in_the_future =

@@ -23,8 +23,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// A backlog must be at least this old before it is used to forecast when the log will be full. A
-/// younger backlog provides too little data on the log's growth.
+/// The minimum age of a backlog for a forecast of when the log will be full. A younger backlog
+/// provides too little data on the log's growth. If the sink's `lag_alarm_ms` is lower, that value
+/// applies instead.
 const FORECAST_AFTER_MS: u64 = 10_000;
 /// An alarm is raised if a write to a strongly consistent bucket takes longer than this to reach
 /// the change log.
@@ -172,9 +173,9 @@ impl SinkService {
     }
 
     pub async fn view(&self, name: &str, may_define_sinks: bool) -> Result<SinkView, NodeError> {
-        // Read the sink's state before its backlog. A copy of the bucket's existing values may
-        // finish between the two reads. In the opposite order, the view would then show a finished
-        // copy whose values are missing from the backlog.
+        // Read the sink's state before its backlog, because a full copy of a bucket may be adding
+        // to the backlog. In the opposite order, the copy could finish between the two reads, and
+        // the view would show it as finished without counting its last values.
         let (sink, _) = self.find_sink(name).await?;
         Ok(self.build_view(
             name,

@@ -6,8 +6,8 @@
 //! outbox. A version that stays in an outbox is a *leftover*. This module finds and logs the
 //! leftovers.
 //!
-//! Each *owner* (a node that replicates the key) scans the whole bucket once at startup. After
-//! that, it checks each key shortly after the key changes.
+//! Each *owner* (a node that replicates the key) checks a key shortly after it changes. It also
+//! scans the whole bucket at startup, after a data repair, and whenever it may have missed changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};

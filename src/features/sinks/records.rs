@@ -82,8 +82,10 @@ impl SinkService {
     /// entries are returned unchanged. `T` is a tag by which the caller identifies an entry.
     /// Returns the completed entries, and the tags of the entries whose record could not be read.
     ///
-    /// An entry is in neither list if its record was not read in time or still lacks the entry's
-    /// write, or if the batch has reached `bytes_max`. Such an entry stays undelivered.
+    /// An entry is in neither list, and stays undelivered, in these cases:
+    /// - Its record was not read in time.
+    /// - Its record lacks the entry's write, and `WRITE_ARRIVAL_MS_MAX` has not yet passed.
+    /// - The batch has reached `bytes_max`.
     pub(super) async fn fill_in_map_records<T>(
         &self,
         entries: Vec<(T, EntryId, LoggedChange)>,

@@ -23,9 +23,9 @@ const PAGE_KEYS: usize = 2000;
 const DELETES_BYTES_MAX: usize = 192 << 20;
 
 impl SinkService {
-    /// Returns a delete for each key that is in `bucket` but not in the staging bucket. The staging
-    /// bucket holds the restored data, and will replace `bucket`. Returns nothing if `bucket` has
-    /// no sink.
+    /// Returns a delete for each key that is in `bucket` but not in the staging bucket, which holds
+    /// the restored data. In a `siblings` bucket, every key gets a delete. Returns nothing if
+    /// `bucket` has no sink.
     pub async fn deletes_for_dropped_keys(
         &self,
         bucket: &str,

@@ -124,9 +124,11 @@ fn is_undelivered(progress: &DeliveryProgress, feed: SinkId, id: EntryId) -> boo
         .is_empty()
 }
 
-/// Whether a backup must include this change. Values from a full copy (a resend of all of a
-/// bucket's values) are omitted, because a restored sink repeats the copy. Deletes are included,
-/// because the repeated copy would lack the deletes that an in-place restore has logged.
+/// Whether a backup must include this change.
+///
+/// Values logged by a full copy (a resend of the whole bucket) are omitted, because a restored sink
+/// repeats that copy. Deletes are always saved. An in-place restore logs its deletes with the cause
+/// `FullCopy` too, and the repeated copy would not resend them.
 fn must_be_saved(change: &LoggedChange) -> bool {
     change.cause != Cause::FullCopy || matches!(change.version.content, Content::Tombstone)
 }
@@ -140,7 +142,7 @@ fn user_feeds(state: &State) -> impl Iterator<Item = (&String, BucketFeed)> {
     })
 }
 
-/// The values of [`SavedChange::feed`] that are in use.
+/// The ids of the feeds of all user-defined sinks, as stored in [`SavedChange::feed`].
 pub fn feed_ids(state: &State) -> Vec<u32> {
     user_feeds(state).map(|(_, feed)| feed.id.0).collect()
 }

@@ -33,7 +33,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of ticks between two counts of the whole backlog.
 const RECOUNT_EVERY_TICKS: u64 = 10;
-/// The maximum number of log segments whose progress is read or saved at a time.
+/// The maximum number of log segments whose progress one call of `read_taken_over_progress` reads.
 const SEGMENTS_PER_ROUND: usize = 2048;
 /// The number of entries that are removed between two fsyncs.
 const REMOVALS_PER_SYNC: usize = 2048;
@@ -154,9 +154,10 @@ impl SinkService {
             };
 
             // Wait `TAKEOVER_DELAY_MS` before delivering a newly assigned partition, so that the
-            // previous delivering node can stop and save its progress. For a log that is new to the
-            // backlog, the delay counts from `started_at`, because this node only needs time to
-            // learn which nodes are up.
+            // previous delivering node can stop and save its progress.
+            //
+            // For a log that is new to the backlog, this node only needs time to learn which nodes
+            // are up. So the delay counts from `started_at`, when this worker first ran.
             let deliver_from = if backlog.has_log(log.id) {
                 now
             } else {

@@ -241,8 +241,9 @@ impl SiteService {
                 // again.
                 let remaining_keys = [remaining_keys, read_failures.keys].concat();
                 match read_failures.error {
-                    // No key was readable. The other site responds to the error with a
-                    // `ReportUnmerged` call, which keeps the changes of these keys undelivered.
+                    // No key was readable. The other site answers this error with a
+                    // `ReportUnmerged` call, so that the changes to these keys do not count as
+                    // delivered.
                     Some(error) if object_batch.objects.is_empty() => return Err(error),
                     Some(_) | None => Reply::Objects {
                         batch_id: None,

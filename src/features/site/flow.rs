@@ -205,8 +205,8 @@ impl<'s> LinkFlow<'s> {
 
     /// Sends one object batch, and returns the keys that the other site requests again.
     ///
-    /// After a failure that the batch's size may have caused, shrinks later batches and clears
-    /// `remote_purge_floors` to make `send_keys` stop.
+    /// If the call fails and the batch may have been too large, this shrinks later batches. It also
+    /// clears `remote_purge_floors`, which ends the loop in `send_keys`.
     async fn deliver(
         &mut self,
         purge_floors: SitePurgeFloors,
@@ -351,9 +351,9 @@ impl<'s> LinkFlow<'s> {
         let started_at = time::mono();
         let reply = self.connection.call(call).await;
         match &reply {
-            // An earlier attempt got no response, perhaps because the response was too large. The
-            // successful retry does not disprove that: its reply may be empty, because the changes
-            // in the lost response are still leased.
+            // The call succeeded only after an attempt whose response was lost and may have been
+            // too large. Shrink the batches despite the success: the changes in the lost response
+            // are still leased, so this reply may simply be empty.
             Ok(Reply::Objects { .. }) if self.connection.has_lost_response => {
                 self.unconfirmed_batch_id = None;
                 self.shrink_batches(entries_max);

@@ -218,8 +218,8 @@ impl SiteService {
         self.link_status().is_silent()
     }
 
-    /// Returns the internal sink whose change log queues the outgoing changes, or `None` if this
-    /// site only receives.
+    /// Returns the status of the internal sink, which delivers this site's changes to the other
+    /// site. Returns `None` if this site only receives, or if the status cannot be read.
     async fn outgoing_sink(&self, terms: &LinkTerms) -> Option<SinkView> {
         if !terms.direction.sends() {
             return None;

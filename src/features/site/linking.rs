@@ -282,10 +282,9 @@ impl SiteService {
                 BucketContents::default()
             };
 
-            // After a restore from a backup, the deployed app may overwrite newer values on the
-            // other site: its state was rolled back too, so it may generate keys that it has
-            // already used. A suspended app is no risk, because it does not run until an admin
-            // starts it.
+            // A restore rolls back the app's state, so the app may reuse keys and overwrite newer
+            // values on the other site. A suspended app is no risk, because it does not run until
+            // an admin starts it.
             let state = self.control.state();
             let may_overwrite = !may_merge
                 && !state.sections.site_app_state.is_suspended

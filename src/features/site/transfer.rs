@@ -1,7 +1,7 @@
 //! Moves data between this cluster and the other site, a cluster with which it replicates buckets.
-//! An object is a key's stored value with its version metadata. This module reads objects into
-//! messages (object batches), and merges the object batches that arrive. The failure of one key
-//! does not block the other keys.
+//! This module builds the object batches to send, and merges those that arrive. An object is a
+//! key's stored value with its version metadata. The failure of one key does not block the other
+//! keys.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

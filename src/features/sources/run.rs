@@ -270,8 +270,9 @@ impl Attempt<'_> {
 
     /// Imports a file into the bucket.
     ///
-    /// A file that fails a safety check is blocked until an operator approves it. No rows are
-    /// removed for a blocked file, but some kinds of failure still let its rows be stored.
+    /// A file that fails a safety check is blocked until an operator approves it. A blocked file
+    /// removes no rows from the bucket. Whether its own rows are stored depends on which check
+    /// failed.
     async fn apply_file(&mut self, file: File, file_info: FileInfo) -> Result<(), RunFailure> {
         let definition = &self.source.definition;
         let hash = file_info.hash();
@@ -371,8 +372,8 @@ impl Attempt<'_> {
         let is_complete_import =
             self.lease.attempt_number == 1 && (self.run.counts.rejected == 0 || is_approved);
 
-        // Do not let later runs skip the file if the bucket has a TTL. Even after that TTL is
-        // removed, the rows must be rewritten to clear their expiry.
+        // Rows written under a TTL keep their expiry even if the TTL is later removed from the
+        // bucket. A later run must rewrite them, so it must not skip the file.
         let has_no_ttl = bucket.definition.ttl_ms.is_none();
         let row_count = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
         let imported_file = ImportedFile {

@@ -62,8 +62,8 @@ impl TaskService {
         let _timeout_result = timeout(SHUTDOWN_GRACE_PERIOD, self.running_calls.write()).await;
     }
 
-    /// Polls the scheduler of the tasks that run on each node. Also ensures that each task with a
-    /// `call` has a runner: a spawned [`Self::run_task`] loop. Never waits for Raft.
+    /// Polls this node's own scheduler, which handles the `On::Each` tasks. Also spawns a
+    /// [`Self::run_task`] loop for each task with a `call` that has none yet. Never waits for Raft.
     async fn supervise_runners(self: &Arc<Self>) {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {

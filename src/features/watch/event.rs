@@ -122,8 +122,10 @@ impl KeyChange {
 
     /// Renders the change as one line of JSON.
     ///
-    /// If `with_value` is set, includes `single_value` in one of three fields: `value` for JSON
-    /// that all common parsers accept, `text` for other UTF-8, or else `value_b64`.
+    /// If `with_value` is set, includes `single_value` in one of three fields:
+    /// - `value` for JSON that all common parsers accept;
+    /// - `text` for other UTF-8;
+    /// - `value_b64` for binary data, and for any value with a content encoding.
     pub fn to_json(&self, with_value: bool) -> String {
         let key = std::str::from_utf8(&self.key).ok();
         let mut event = ChangeEvent {

@@ -24,7 +24,8 @@ pub(super) struct DownloadTracker {
 
 impl DownloadTracker {
     /// Wraps the response body, so that the download is counted as complete or unfinished when the
-    /// body is dropped.
+    /// body is dropped. A response that is empty or has no `Content-Length` is counted as complete
+    /// at once.
     pub(super) fn track(
         node: &Node,
         series: Series,

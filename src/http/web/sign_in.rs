@@ -97,7 +97,8 @@ fn session_user(node: &Node, request: &Request) -> Option<Caller> {
         .ok()
 }
 
-/// Refuses a cross-origin request, except for a top-level navigation such as following a link.
+/// Refuses a cross-origin request, unless it is a top-level navigation with `GET` or `HEAD`, such
+/// as following a link.
 fn check_origin(request: &Request) -> Result<(), Problem> {
     let headers = request.headers();
     let is_allowed = if is_get_or_head(request) {

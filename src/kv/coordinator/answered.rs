@@ -1,6 +1,9 @@
-//! Caches the responses to last-write-wins (`lww`) writes that have an `Idempotency-Key`. A retry
-//! gets the original response, even if another write has replaced the value since. The cache is
-//! needed because the stored value does not show whether the first attempt got a response.
+//! Caches the responses to successful last-write-wins (`lww`) writes that have an
+//! `Idempotency-Key`. A retry gets the original response, even if another write has replaced the
+//! value since.
+//!
+//! The stored object cannot serve this purpose: it shows that the first attempt was applied on this
+//! node, but not that it was acknowledged.
 
 use std::collections::VecDeque;
 

@@ -1,6 +1,6 @@
-//! Replicates concurrent writes as one batch. The writes share one task, one timer, and one message
-//! to each owner (replica). Each write has its own quorum state machine, so its client does not
-//! wait for the other writes.
+//! Replicates concurrent writes as one batch. The writes share one task and one timer, and writes
+//! for the same owners (replicas) share messages. Each write has its own quorum state machine, so
+//! its client does not wait for the other writes.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

@@ -15,8 +15,8 @@ use tokio::time::timeout;
 
 use ringfort_base::tasks::request_queue;
 
-/// The number of permits, which limits how many batches run at once. A batch keeps collecting
-/// requests while it waits for a permit, for at most `WAIT_MAX`.
+/// The number of batches that can hold a permit to run at once. The limit is soft: a batch waits at
+/// most `WAIT_MAX` for a permit, and keeps collecting requests meanwhile.
 const CONCURRENT_BATCHES_MAX: usize = 2;
 /// The longest time that a batch waits for more requests and for a permit. After that it starts
 /// without a permit, so that batches stuck on a slow replica do not block it.
@@ -57,8 +57,8 @@ pub struct NewBatch<T> {
     load: Arc<LoadTracker>,
 }
 
-/// A batch's permit to run (see [`CONCURRENT_BATCHES_MAX`]). The batch sets it to `None` to let the
-/// next batch start.
+/// A batch's permit to run (see [`CONCURRENT_BATCHES_MAX`]). The holder releases it by setting it
+/// to `None`, which lets the next batch start.
 pub type BatchPermit = Option<RunningBatch>;
 
 pub struct RunningBatch {

@@ -1,6 +1,6 @@
 //! Coordinates a quorum read across the key's owners (replicas). The request's task reads the local
-//! copy, and then hands the read to a batch (see `batch`), which exchanges the messages with the
-//! other owners. Read repair of stale owners may continue there after the client has its response.
+//! copy, and then hands the read to the `batch` module, which exchanges messages with the other
+//! owners. That module may continue with read repair after the client has its response.
 //!
 //! A *view* is a node's copy of the cluster's configuration, as of one Raft log entry. The *view
 //! index* is the index of that entry. A partition's *epoch* is the version of its owner assignment.

@@ -280,7 +280,7 @@ impl Keys {
     }
 }
 
-/// An action that a write needs from its batch.
+/// An action that a write asks the module `batch` to perform.
 pub(super) enum WriteStep {
     /// Send the object to these owners.
     Send {
@@ -306,7 +306,7 @@ pub(super) enum WriteStep {
     },
 }
 
-/// An event that a batch reports to a write.
+/// An event that the module `batch` reports to a write.
 #[derive(Clone, Copy)]
 pub(super) enum WriteEvent {
     JournalSynced {
@@ -622,9 +622,9 @@ impl CoordinatedWrite {
         newest_object.filter(|object| object.context.covers(self.version.dot))
     }
 
-    /// Recreates the version with a timestamp above `stamp_to_beat`, which a version on another
-    /// owner has. Otherwise that version would win, although it may be an older write from a clock
-    /// that was ahead.
+    /// Recreates the version with a timestamp above `stamp_to_beat`, the timestamp of another
+    /// owner's version. Otherwise that version would win, although it may be an older write from a
+    /// clock that was ahead.
     ///
     /// Gives up if the write has a condition, if this node is no longer an owner, or if the client
     /// may have stopped waiting.

@@ -34,9 +34,9 @@ const ROWS_BYTES_MAX: usize = 512 * 1024;
 /// The memory for values that are read ahead, divided equally among the prefetched keys. A value
 /// that exceeds its share is dropped, and read again when the scan reaches it.
 const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
-/// The minimum number of keys in each fetch from a partition after the first, if the bucket is
-/// partitioned by key prefix. Consecutive keys then often lie in one partition, and would otherwise
-/// take many small fetches.
+/// The minimum `fetch_len` in a bucket that is partitioned by key prefix. Consecutive keys then
+/// often lie in one partition, and would otherwise take many small fetches. The scan's initial
+/// fetch from each partition is exempt.
 const PREFIX_FETCH_LEN_MIN: usize = 32;
 
 /// Describes what a [`LocalScan`] reads.

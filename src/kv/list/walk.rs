@@ -221,8 +221,8 @@ impl Walk {
     }
 
     /// Fetches more rows from each owner whose buffered rows have run out. Fails with
-    /// [`NodeError::TooFewOwners`] if a partition has no quorum, and with [`NodeError::TooSlow`] at
-    /// the deadline.
+    /// [`NodeError::TooFewOwners`] if a partition has no quorum. Fails with [`NodeError::TooSlow`]
+    /// at the deadline, or if it would exceed `STALE_RESTARTS_MAX`.
     pub async fn fetch_more(&mut self, deadline: MonotonicTime) -> Result<(), NodeError> {
         // Owners that failed in an earlier call may have recovered.
         let mut may_retry_owners = !self.unreadable_by_node.is_empty();

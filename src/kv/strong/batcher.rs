@@ -93,8 +93,9 @@ impl VoteBatcher {
         }
     }
 
-    /// Sends a request in the next batch. Each owner's [`VoteReply`] arrives on `request.reply_to`
-    /// within [`REPLICA_RESPONSE_TIMEOUT`].
+    /// Sends a request in the next batch. Each owner's [`VoteReply`] arrives on `request.reply_to`.
+    /// A remote owner that does not respond within [`REPLICA_RESPONSE_TIMEOUT`] yields
+    /// `NoResponse`.
     pub(super) fn send(&self, request: VoteRequest) {
         let is_read = matches!(request.body.step, PaxosStep::Read { .. });
         let batcher = if is_read {
@@ -117,9 +118,9 @@ impl VoteBatcher {
 
 /// Sends a batch, and passes each vote to its requester.
 ///
-/// Also updates `promises`, the cache that lets a proposal skip the prepare round: records failing
-/// owners, and revokes a key's promise if an owner rejects an accept request. That is done here
-/// because the proposer often ends before the last vote arrives.
+/// `promises` is the cache that lets a proposal skip the prepare round. This function records
+/// failing owners there, and revokes a key's promise if an owner rejects an accept request. The
+/// proposer cannot do that, because it often ends before the last vote arrives.
 async fn send_batch(
     acceptor: &Arc<Acceptor>,
     requests: &[VoteRequest],

@@ -21,8 +21,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// An encoded copy of the key's Paxos state, and the copy's expiry time. `None` on an owner
-    /// (replica) of the key, whose own store is fresher because it also receives other nodes'
+    /// An encoded copy of the key's Paxos state, and the copy's expiry time. `None` if this node is
+    /// a replica of the key. Its store then has fresher state, which includes other nodes'
     /// proposals.
     pub(super) cell: Option<(Vec<u8>, MonotonicTime)>,
 }

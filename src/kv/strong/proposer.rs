@@ -132,9 +132,8 @@ struct KeyQueue {
     was_contended: bool,
     /// The owners whose last vote was a failure.
     failing_owners: Owners,
-    /// The Raft log index that this node's cluster configuration should reach before the next
-    /// proposal, which waits up to `CHECK_INTERVAL` for that. It is the highest index reported by
-    /// an owner that refused a proposal as outdated, or 0.
+    /// The highest Raft log index reported by an owner that refused a proposal as outdated, or 0.
+    /// The next proposal waits up to `CHECK_INTERVAL` for this node to reach that index.
     required_view_index: u64,
 }
 
@@ -488,7 +487,7 @@ impl KeyQueue {
         let is_owner = owners.contains(&self.strong.cluster.identity.node);
         // A non-owner has no replica, so it caches a copy of the key's Paxos state (cell). The copy
         // must expire before the owners' deduplication records do. If a proposal built on a stale
-        // copy is rejected, only those records can prove to its retry that it had no effect.
+        // copy is rejected, its retry needs those records to rule out that it took effect.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),

@@ -478,9 +478,10 @@ impl UnidentifiedCaller {
     }
 }
 
-/// Decides whether the authenticated `node` may deliver a crash report. The caller is a separate
-/// process on that node, so `admit_incarnation` is not called. Admitting the caller as the node's
-/// current process would disconnect the running one.
+/// Decides whether the authenticated `node` may deliver a crash report.
+///
+/// The caller is a separate process on that node. Calling `admit_incarnation` for it would
+/// disconnect the node's running server process.
 fn check_crash_sender(shared: &Shared, node: NodeId) -> Result<Admission, Rejection> {
     match shared.peer(node) {
         Some(peer) if peer.outbound.for_lane(Lane::Bulk).is_cut() => Err((

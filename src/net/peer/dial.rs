@@ -34,9 +34,9 @@ const REDIAL_DELAY_MAX: Duration = Duration::from_secs(2);
 /// How long a connection may be silent before it is pinged.
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long after the process's shared timer tick a ping is sent. All periodic tasks wake on that
-/// tick, so a ping sent at the same time would wait for them and inflate the measured round-trip
-/// time.
+/// The delay between the process's shared timer tick and a ping. All periodic tasks wake on that
+/// tick. Without the delay, the ping would wait for them, which would inflate the measured
+/// round-trip time.
 const PING_DELAY_AFTER_TICK: Duration = Duration::from_millis(20);
 
 /// The lane on which round-trip times are measured. Its messages are small and never wait for a

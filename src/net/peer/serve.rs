@@ -29,8 +29,8 @@ use ringfort_base::tick;
 /// The limit on running requests per peer and lane. It is twice the sender's limit on pending
 /// calls, because a request keeps running after its caller has abandoned it.
 pub(crate) const PEER_REQUESTS_MAX: usize = 4096;
-/// The limit on the total size of the running requests per peer and lane. It is larger than the
-/// total size of the client requests that the peer may handle at once.
+/// The limit on the total size of the running requests per peer and lane. It matches the total size
+/// of the client request bodies that the peer may hold at once.
 const PEER_REQUEST_BYTES_MAX: usize = 96 * 1024 * 1024;
 
 /// The state of one incoming lane of a peer. It outlives the individual connections.

@@ -127,8 +127,8 @@ impl Inbox for RecordingInbox {
                 tokio::task::yield_now().await;
             }
 
-            // The response is the reversed body. Yield between chunks. In a debug build, reversing
-            // the largest body at once would delay the pings so long that the connection times out.
+            // Reverse the body in chunks, and yield between them. In a debug build, reversing the
+            // largest body at once would delay the pings until the connection times out.
             let mut reversed = Vec::with_capacity(body.len());
             for chunk in body.rchunks(64 * 1024) {
                 if !reversed.is_empty() {

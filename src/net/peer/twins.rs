@@ -1,6 +1,6 @@
 //! Reports two machines that claim the same node id, so that operators learn the addresses of both.
-//! The module `incarnations` decides which machine is admitted: the one with the higher incarnation
-//! number, which rises with every start of the node's process.
+//! The module `incarnations` admits the machine with the higher incarnation number, unless that
+//! machine has stopped responding. The number rises with every start of the node's process.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -7,8 +7,8 @@ use crate::wire::{EncodedMessage, Lane};
 /// The limit on queued frames per peer and lane (class of traffic). The value is several times the
 /// number of client requests that a node runs concurrently.
 const PEER_QUEUE_FRAMES_MAX: usize = 8192;
-/// The limit on queued bytes per peer and lane: eight frames of the maximum size. A slow disk
-/// writes about this much in one second. A larger message is accepted only if the queue is empty.
+/// The limit on queued bytes per peer and lane. It is eight frames of the maximum size, or about
+/// one second of writes on a slow disk. An empty queue also accepts a message above this limit.
 const PEER_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The limit on queued bytes for the gossip lane, whose frames are small and soon stale.
 const GOSSIP_QUEUE_BYTES_MAX: usize = 256 * 1024;

@@ -75,15 +75,14 @@ pub struct Hello {
 pub enum RefusalReason {
     /// There is no common version, or one side lacks a required feature.
     IncompatibleVersions,
-    /// The listener does not know the caller as a member.
+    /// The listener does not know the dialler as a member.
     NotAdmitted,
     /// Another machine with the same node id is active.
     DuplicateNodeId,
     Busy,
-    /// The caller's credentials do not match its purpose: joining requires a caller without a
-    /// certificate, and every other purpose requires a certificate.
+    /// The dialler has a certificate but wants to join, or lacks one for any other purpose.
     WrongCredentials,
-    /// The caller was permanently removed from the cluster.
+    /// The dialler was permanently removed from the cluster.
     Removed,
     /// An unknown reason, which a later release has added.
     Other,

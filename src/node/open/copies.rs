@@ -13,9 +13,9 @@ use ringfort_runtime::certificate::Authority;
 use ringfort_store::identity::Identity;
 use ringfort_store::identity::replacement;
 
-/// Returns the nodes that respond at the join token's addresses, or none if there is no token for
-/// this node's cluster. A member often has such a token, because the one with which it joined stays
-/// on its command line.
+/// Returns the nodes that respond at the addresses in the join token. Returns an empty set if the
+/// token is missing or is for another cluster. A node that has already joined often still has the
+/// token on its command line.
 ///
 /// Fails if a responding node has this node's id: this machine is then a clone of that node.
 pub(super) async fn probe_other_nodes(

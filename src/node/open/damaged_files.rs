@@ -2,10 +2,10 @@
 //! marks file (which stores this node's replication progress), or a lost storage index. Damage to a
 //! single table of the index is handled by the store, not here.
 //!
-//! A node refuses to start if one of its partitions has no other replica, as in a single-node
-//! cluster (ADR 8). Otherwise it records the loss, renames the damaged files and salvages their
-//! intact parts. The module `cluster::durability` then *refills* the node: it copies the lost data
-//! from the peers.
+//! A node with such damage refuses to start if one of its partitions has no other replica, as in a
+//! single-node cluster (ADR 8). Otherwise it records the loss, renames the damaged files and
+//! salvages their intact parts. The module `cluster::durability` then *refills* the node: it copies
+//! the lost data from the peers.
 //!
 //! If the node is killed midway, the next start finds the recorded loss and finishes the work.
 

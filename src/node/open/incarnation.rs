@@ -10,10 +10,10 @@ use ringfort_store::marks::MarksFile;
 /// an old copy. It counts milliseconds, so that even two starts in quick succession are ordered
 /// correctly.
 ///
-/// If the directory was restored and the clock was also set back, the number may be too low. The
-/// peers then refuse this node as a duplicate until its earlier run has been silent for a minute.
-/// They also send it that run's number, so that it can restart with a higher one (see
-/// `Restarts::restart_above_incarnation`).
+/// If the directory was restored and the clock was also set back, the number may be lower than an
+/// earlier run's. The peers then refuse this node as a duplicate until the earlier run has been
+/// silent for a minute. They also report the earlier run's number, so that this node can restart
+/// with a higher one (see `Restarts::restart_above_incarnation`).
 pub(super) fn next_number(marks: &MarksFile) -> u64 {
     let previous_plus_one = marks.read(|marks| marks.last_incarnation).saturating_add(1);
     previous_plus_one.max(WallTime::now().as_millis())

@@ -110,8 +110,8 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
     }
 }
 
-/// Whether to create an event for `run`. True if its count of added, changed or removed rows is
-/// more than three times that count's maximum in the same hour's earlier runs. So the hour's first
+/// Whether to create an event for `run`. True if it added more than three times as many rows as
+/// each earlier run of the same hour, and likewise for changed or removed rows. So the hour's first
 /// run that affects any row is always reported.
 fn should_report(run: &Run, earlier_runs: &[Run]) -> bool {
     let row_counters: [fn(&Run) -> u64; 3] = [

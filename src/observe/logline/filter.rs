@@ -73,7 +73,7 @@ impl Filter {
     }
 
     /// The Bloom filter bit of the searched log target (a module path), or 0 if the search has no
-    /// target. Every matching line has this bit set.
+    /// target. A search can skip each block of lines whose Bloom filter lacks this bit.
     pub fn target_bits(&self) -> u128 {
         self.search.target.as_deref().map_or(0, path_bit)
     }

@@ -1,5 +1,5 @@
 //! Groups symptoms by their cause. A symptom ([`Trend`]) is either a fault or a lasting change of a
-//! rate. A fault means that calls fail (`FAILS`) or are slow (`SLOWED`).
+//! rate. A fault means that calls fail (`ChangeKind::Fails`) or are slow (`ChangeKind::Slowed`).
 //!
 //! Symptom A explains symptom B if B's component depends on A's, and A's onset (start time) is not
 //! clearly later than B's. A group's `lead` is the symptom closest to the root cause.

@@ -1,6 +1,6 @@
-//! Finds faults: calls that fail or have slowed down. If calls are frequent, their failure is
-//! detected within half a minute. That is sooner than a change of rate, which must be compared with
-//! a baseline.
+//! Finds faults: calls that fail or have slowed down. Failures of frequent calls are detected
+//! within half a minute. Detecting a change of rate takes longer, because it needs a comparison
+//! with a baseline.
 //!
 //! A step is one sampling interval of ten seconds. A `Period` holds the call totals of one step, or
 //! of several steps for older data. A run (`FaultRun`) is a sequence of periods that show the same
@@ -20,8 +20,9 @@ const FAILED_SHARE_MIN: f64 = 0.05;
 /// Like [`FAILED_SHARE_MIN`], for attempts to process a job. It is higher because jobs are retried,
 /// so a constant share of failed attempts is normal.
 const FAILED_ATTEMPTS_SHARE_MIN: f64 = 0.25;
-/// The minimum number of failures for a fault. Calls other than client requests, such as the runs
-/// of a rare task, need only three periods with failures if over 70 % of the calls fail.
+/// The minimum number of failures for a fault. Failures in three periods also suffice if over 70 %
+/// of the calls fail and they are not client requests. This catches a failing task that runs
+/// rarely.
 const FAILURES_MIN: f64 = 5.0;
 /// A fault has ended once this many failures were expected, but none occurred. For example, if 10 %
 /// of the calls were failing, the fault ends after 40 consecutive successes.
@@ -31,8 +32,8 @@ const EXPECTED_FAILURES_TO_END: f64 = 4.0;
 const PAUSE_S_MAX: u64 = 60;
 /// For client requests, a pause of this length always ends a fault, even if the requests are rare.
 const REQUEST_PAUSE_S_MAX: u64 = 300;
-/// The uncertainty of a fault's start time if no earlier success is known. The fault is then
-/// assumed to have begun at most this long before the first failure.
+/// If no earlier success is known, a fault is assumed to have begun at most this long before its
+/// first failure.
 const DEFAULT_ONSET_UNCERTAINTY_S: u64 = 60;
 
 const SLOWDOWN_FACTOR_MIN: f64 = 4.0;

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 
 ringfort_base::api_enum! {
     /// How a counted event ended, or what a gauge measures. An error code of the API has its own
-    /// variant only if the analysis treats it specially.
+    /// variant only if the analysis of trends and faults treats it specially.
     #[derive(Default)]
     pub enum SeriesResult {
         #[default]

@@ -40,7 +40,8 @@ impl Traffic {
         self.periods_with_failures(is_selected, &Series::is_failure)
     }
 
-    /// The totals of the selected counters over the last `span_s` seconds.
+    /// The totals of the selected counters over the periods that ended in the last `span_s`
+    /// seconds.
     pub fn total(&self, is_selected: &dyn Fn(&Series) -> bool, span_s: u64) -> Period {
         self.periods(is_selected)
             .iter()

@@ -103,8 +103,9 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
         measure: series.measure,
         in_use_s,
     };
-    // The baseline for a rise begins when these requests were first sent, with any result. For a
-    // backlog it covers the whole history, because zeros before the first item are real values.
+    // A rise is compared with the period since such requests were first sent, whatever their
+    // result. A backlog is compared with the whole history, because the zeros before its first item
+    // are real measurements.
     let baseline_limit_s = if category == ResultCategory::Backlog {
         history.covered_s()
     } else {

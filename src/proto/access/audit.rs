@@ -38,9 +38,9 @@ pub mod record;
 #[cfg(test)]
 mod tests;
 
-/// A chain drops old entries only if at least this many remain. This many take about 3 MiB on every
-/// node. Older entries remain in backups, and in the nodes' log files until those files are
-/// deleted.
+/// The number of entries that a full chain retains, which take about 3 MiB on every node. A chain
+/// may hold slightly more, because it drops whole chunks. Dropped entries can still be found in
+/// backups and in the nodes' log files.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
 /// How the author of a command authenticated. The value is stored, so variants are appended, never

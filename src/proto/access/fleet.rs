@@ -25,15 +25,16 @@ pub const RATE_MAX: u32 = 1_000_000;
 /// The default write quota in bytes per hour, for each device on each machine. The fleet setting
 /// for this quota is called `volume`.
 pub const WRITE_QUOTA_DEFAULT: u64 = 64 * 1024 * 1024;
-/// The smallest allowed write quota. It must be enough to write one value of the maximum size.
+/// The smallest allowed write quota, except for 0, which means no limit. It must be enough to write
+/// one value of the maximum size.
 const WRITE_QUOTA_MIN: u64 = 1024 * 1024;
 const HOUR_MS: u128 = 3_600_000;
 /// The burst allowance. A device may send five seconds' worth of requests at once, for example
 /// after an outage.
 const BURST_US: u64 = 5_000_000;
 
-/// A public key that verifies the tokens of a fleet's devices. It is stored, so variants are
-/// appended, never reordered.
+/// A public key that verifies the tokens of a fleet's devices. This enum is persisted by variant
+/// index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PublicKey {
     Ed25519(Vec<u8>),

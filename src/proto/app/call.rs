@@ -1,6 +1,7 @@
-//! The request and response for a forwarded method call on an app object (a stored instance of a
-//! class of the app). A call is forwarded to the first live node among the object's replicas. Enum
-//! variants are encoded by position, so they are appended, never reordered.
+//! The request and response for a forwarded method call on an app object, which is a persistent
+//! instance of one of the app's classes. A call is forwarded to the object's first live replica.
+//!
+//! Enum variants are encoded by index, so add new ones only at the end.
 
 use serde::{Deserialize, Serialize};
 

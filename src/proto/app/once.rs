@@ -62,8 +62,8 @@ pub enum RepeatKind {
     OtherArgument,
 }
 
-/// A `once` key in the compact form that an [`archive`](super::archive) stores. This is a stored
-/// format.
+/// A `once` key in the compact form that an [`archive`](super::archive) stores. It is persisted, so
+/// its encoding must not change.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Fingerprint {
     key_hash: [u8; 12],

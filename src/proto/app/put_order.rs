@@ -5,15 +5,16 @@
 //! committed in the row (a transactional outbox). Later it is *delivered*: written to its target
 //! key. Any node may deliver a put, more than once and at any later time.
 //!
-//! The delivery is a conditional write: the target key's timestamp must be older than the put's
-//! commit timestamp. In the rare case that it is not, the node reads the key and does one of two
-//! things:
-//! - It drops the put as superseded, if an earlier method call or timer run committed the put and
-//!   the key has changed since. A change by one of the object's earlier puts does not count,
-//!   because that put may have been delivered late.
-//! - Otherwise it overwrites the version that it has read, whose timestamp may, for example, come
-//!   from a wrong clock. First it checks that the object's row is unchanged, which proves that this
-//!   version is not from a later put of the object.
+//! A delivery is a conditional write, which succeeds only if the target key's timestamp is older
+//! than the put's commit timestamp. If the condition fails, which is rare, the node reads the key.
+//!
+//! The node then drops the put as superseded if all of these hold:
+//! - The put is left over from an earlier method call or timer run.
+//! - The key was written after the put's commit.
+//! - That write was not a late delivery of one of the object's earlier puts.
+//!
+//! Otherwise the node overwrites the key, whose timestamp may just come from a wrong clock. It
+//! first checks that the object's row is unchanged, so that it cannot overwrite a later put.
 
 use serde::{Deserialize, Serialize};
 

@@ -19,9 +19,9 @@ pub const ALARMS_INDEX: &str = "alarms";
 /// collide with an app's alarm, because alarm names in a manifest cannot start with an underscore.
 pub const REPEATED_FAILURE_ALARM: &str = "_stuck";
 const ALARM_FAILURES_MIN: u32 = 4;
-/// How many of its latest calls with an idempotency (`once`) key an existing object always retains,
-/// to deduplicate retries. Older calls are retained within the limits [`DEDUP_WINDOW_MS`] and
-/// [`DEDUP_BYTES_MAX`].
+/// To deduplicate retries, an object retains its latest calls that had an idempotency (`once`) key.
+/// While it exists, it always retains this many. Older calls are retained within the limits
+/// [`DEDUP_WINDOW_MS`] and [`DEDUP_BYTES_MAX`].
 const DEDUP_CALLS_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
 /// The most that one pause between calls adds to the age of the retained calls. Without this cap,

@@ -312,9 +312,9 @@ impl Turn {
         self.etag.as_ref()
     }
 
-    /// Whether an earlier turn committed the put at `index`. Only such a put is dropped if its key
-    /// has a newer value. The current turn's puts always overwrite their keys, which is
-    /// linearizable because the turn has not responded yet.
+    /// Whether an earlier turn committed the put at `index`. Delivery skips such a put if someone
+    /// else has since written its key. A put of the current turn overwrites its key in any case.
+    /// That is linearizable, because the turn has not responded yet.
     pub fn is_put_from_earlier_turn(&self, index: usize) -> bool {
         !matches!(self.phase, TurnPhase::Committing(_))
             || index + self.new_put_count < self.row.outbox.len()
@@ -735,9 +735,9 @@ impl Turn {
         let previous_due_ms = self.row.due_at_ms;
         self.row.prune_and_reschedule(now_ms, self.restore_delay_ms);
 
-        // While there is a backlog, only a timer turn may postpone the due time. Only timer turns
-        // count delivery failures, so frequent calls could otherwise keep `REPEATED_FAILURE_ALARM`
-        // from being raised.
+        // While there is a backlog, only a timer turn may postpone the due time. Without this rule,
+        // frequent calls could postpone the timer turn forever. Only a timer turn counts delivery
+        // failures, so `REPEATED_FAILURE_ALARM` would never be raised.
         if let Some(due) = previous_due_ms
             && self.delivery_error.is_some()
             && self.trigger != Trigger::Timer

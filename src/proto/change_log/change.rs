@@ -15,8 +15,8 @@ const VERSION: u8 = 1;
 pub enum Cause {
     /// A client wrote the key. A retry of the same request has the same operation id.
     Write(OpId),
-    /// The value already existed. It was logged during a full copy of the bucket to a sink (a
-    /// system that receives the bucket's changes).
+    /// The value is not new. It was logged to give a sink, a consumer of the change log, a full
+    /// copy of the bucket.
     FullCopy,
     /// The change was replicated from a linked cluster (the second site), and is not sent back.
     SecondSite,

@@ -145,9 +145,10 @@ impl<E> Default for Suspects<E> {
 }
 
 impl<E> Suspects<E> {
-    /// Adds an entry that has failed. `next_post_ms` is when the back-off after that failure ends.
-    /// The next retry of a suspect is due `SUSPECT_RETRY_INTERVAL_MS` later, so that other entries
-    /// are sent first.
+    /// Adds an entry that has failed, and evicts the oldest suspect if the list is full.
+    ///
+    /// `next_post_ms` is when the back-off after this failure ends. The next retry is due
+    /// `SUSPECT_RETRY_INTERVAL_MS` after that, so that other entries are sent first.
     pub fn add(&mut self, entry: E, next_post_ms: u64) {
         if self.entries.len() >= SUSPECTS_MAX {
             self.entries.remove(0);

@@ -215,8 +215,8 @@ pub fn checksum_term(id: &str) -> u64 {
 /// The sinks that must receive an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Addressees {
-    /// All sinks up to and including this id, which is the newest sink that the writer knew of. A
-    /// sink that is added later gets the value from its initial copy of the bucket.
+    /// All sinks up to and including this id, which is the newest current sink that the writer knew
+    /// of. A sink that is added later gets the written value from its initial copy of the bucket.
     UpTo(SinkId),
     /// Only this sink. The entry is part of a full copy of the bucket to this sink.
     Only(SinkId),

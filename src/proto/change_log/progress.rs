@@ -36,11 +36,12 @@ pub enum DeliveryOutcome {
 
 /// A request to resend entries.
 ///
-/// The type is also used as a *parking record*, for delivered entries that were resent and then
-/// parked. Their outcome cannot show this, because `Delivered` overrides `Parked`.
+/// The same type also serves as a *parking record*. That record lists the delivered entries that
+/// were parked when they were resent. `outcomes` cannot show those, because `Delivered` overrides
+/// `Parked`.
 ///
-/// A parking record is stored under `!request_id` (bitwise NOT). Parking an entry adds it to
-/// `completed`, and unparking it adds it to `requested`.
+/// A parking record is stored under the bitwise NOT of the request id. In such a record,
+/// `completed` holds the entries that were parked, and `requested` those that were unparked again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
     requested: EntryNumberSet,
@@ -115,9 +116,9 @@ impl DeliveryProgress {
         self.removable.merge(&other.removable);
     }
 
-    /// Stores why an entry was parked. So that the order of merges does not matter, the lexically
-    /// greater of two reasons for an entry wins, and the lowest map key is evicted once there are
-    /// more than [`REASONS_MAX`] reasons.
+    /// Stores why an entry was parked. If the entry already has a reason, the lexically greater one
+    /// wins. Above [`REASONS_MAX`] reasons, the one with the lowest key is evicted. Both rules make
+    /// the result independent of the order of merges.
     fn record_reason(&mut self, sink: SinkId, entry_number: Dot, reason: &str) {
         let reason = reason
             .get(..reason.floor_char_boundary(REASON_BYTES_MAX))

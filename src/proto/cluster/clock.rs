@@ -6,9 +6,10 @@
 //! at least [`CLOCK_TRUSTED_AFTER`].
 //!
 //! A jump is detected by comparing the wall clock with the monotonic clock. The monotonic clock
-//! restarts at boot, so the time that a machine was off counts as a jump too. Only the time that
-//! the node runs counts towards trusting a jump, because an operator can notice a wrong clock only
-//! on a running node. A wall clock that stops jumping is eventually trusted, even if it is wrong.
+//! restarts at boot, so the time that a machine was off counts as a jump too.
+//!
+//! Every jump is eventually trusted, even if the new time is wrong. The waiting period elapses only
+//! while the node runs, because only then can an operator notice the wrong clock.
 
 use std::time::Duration;
 
@@ -24,9 +25,9 @@ const READING_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// needs this long to get the time from the network.
 const BOOT_GRACE_PERIOD: Duration = Duration::from_secs(180);
 
-/// A trusted time below this (one year after 1970) means that the node has no trusted time yet. On
-/// such a node the value counts up from 0, and the wall clock becomes trusted long before the count
-/// could reach a year.
+/// A node without a trusted time starts counting from 0, so a value below this (the start of 1971)
+/// means "no trusted time yet". The wall clock becomes trusted long before that count could reach a
+/// year.
 const TRUSTED_TIME_MIN_MS: u64 = 365 * 86_400_000;
 
 /// The monotonic clock and the wall clock, read at the same moment.
@@ -189,8 +190,8 @@ impl ClockHistory {
         } else if is_same_boot || sum_ms < 0 {
             sum_ms
         } else {
-            // The clock jumped back across a reboot, but the sum of the jumps is not negative. That
-            // sum may be just the time that the machine was off, so it is not reported.
+            // The clock jumped back across a reboot, and the sum of the jumps is still zero or
+            // positive. The sum may be just the time that the machine was off, so do not report it.
             0
         };
 

@@ -95,8 +95,10 @@ pub struct Pull<K> {
     /// Whether this node already has data of the partition. If so, the pull requests digests first.
     has_local_data: bool,
     /// For each source, the key up to which its data is durable here. A failed copy resumes after
-    /// that key. That misses no new write to an earlier key, because a source sends pages only
-    /// after it has switched to this epoch, in which every write also goes directly to this node.
+    /// that key.
+    ///
+    /// Resuming cannot miss a new write to an earlier key. A source sends pages only once it is in
+    /// this epoch, and in this epoch every write also goes directly to this node.
     cursors: BTreeMap<NodeId, K>,
     /// The index of the next source to try, modulo the number of sources.
     next_source_index: usize,

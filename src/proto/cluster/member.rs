@@ -353,9 +353,9 @@ impl Membership {
         }
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
-            // There is nothing to gossip, so pause this timer. Another one may already be paused,
-            // because `foca` starts a new gossip timer when it reconnects. Only `foca` knows which
-            // of the two is still valid, so hand the other one back to it.
+            // There is nothing to gossip, so pause this timer. An earlier timer may already be
+            // paused, because `foca` starts a new one when it reconnects. Hand that earlier timer
+            // back to `foca`, which alone knows whether it is still valid.
             if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
                 let _ignored: Result<_, _> = self
                     .swim
@@ -595,8 +595,8 @@ impl Membership {
         }
     }
 
-    /// Marks a suspect as alive if its suspicion is overdue and it has sent a message since the
-    /// deadline. A silent suspect is left to the next probe.
+    /// Marks a peer as alive if it is still suspect well after its suspicion timeout expired, and
+    /// has sent a message since that expiry. A silent suspect is left to the next probe.
     ///
     /// Without this, a peer that never learned of the suspicion could stay suspect for ever,
     /// because `foca` drops its suspicion timers when this node is declared down and rejoins.

@@ -18,9 +18,9 @@
 //! The floor does not block the repair of old values that are still live. A repair reads the value
 //! anew, so the copy carries the sender's current floor, however long ago the value was written.
 //!
-//! A node adopts any higher floor that it sees in a message, and agrees to a purge only if the
-//! proposed floor is above its own. So a purge is refused if its floor reaches a node in another
-//! message before the request for agreement does. A refused purge removes nothing.
+//! A node agrees to a purge only if the proposed floor is above its own. A node also adopts any
+//! higher floor that it sees in a message. So if an unrelated message delivers the new floor before
+//! the purge's request arrives, the node refuses the purge. A refused purge removes nothing.
 //!
 //! A purge runs only while the partition's owners are not changing, and only in the partition's
 //! current epoch (ownership version). A new owner need not inherit a floor, because copies read in
@@ -141,14 +141,13 @@ impl PurgeFloor {
     /// Whether to refuse a copy because it may hold a purged value. `floor_at_read` is the floor
     /// that the sender had when it read the copy.
     ///
-    /// There is one exception. Until the purge first removes a tombstone on this node, the node
-    /// still accepts a copy that carries the previous floor, provided that the node holds the key.
-    /// - The exception is safe, because the local object still records any deletion.
+    /// A copy with an outdated floor is refused, with one exception. If this node holds the key, it
+    /// accepts the previous floor until the purge first removes a tombstone here.
+    /// - This is safe until then, because the local object still records any deletion. An object
+    ///   that is recreated after its removal does not.
     /// - Without the exception, one frequently written key could block every purge of its
-    ///   partition. A refused sender would adopt the new floor early, and so would refuse to agree
-    ///   to the purge.
-    /// - The exception must end at the first removal, because an object that is recreated after its
-    ///   removal has no record of the deletion.
+    ///   partition. Each refusal would teach the sender the new floor too early, and the sender
+    ///   would then refuse the purge.
     pub fn refuses(self, floor_at_read: u64, holds_key: bool) -> bool {
         let floor = if holds_key {
             self.enforced
@@ -174,6 +173,7 @@ fn time_until_deleted_ms(sibling: &Sibling, time: ExpiryTime) -> Option<u64> {
 
 /// Whether an object may be purged. It must have no live value, no outbox entries (changes not yet
 /// written to the change log), and no operation id that is still needed to deduplicate retries.
+/// Always false just after the node has started.
 pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> bool {
     let counts_as_deleted = |sibling: &Sibling| time_until_deleted_ms(sibling, time) == Some(0);
     !dedup_clock.has_just_started
@@ -189,9 +189,9 @@ pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> 
 /// consistent key. Such a cell must not be purged, although it looks like a tombstone during the
 /// key's first write.
 ///
-/// The highest timestamp purged from a partition acts as the Paxos promise of all keys that have no
-/// cell. If it rose to a recent time, the first writes running in the partition could no longer
-/// tell whether they took effect.
+/// Purging the cell would raise the partition's highest purged timestamp to a recent time. That
+/// timestamp acts as the Paxos promise of every key without a cell. First writes that are still
+/// running in the partition could then not tell whether they took effect.
 pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()

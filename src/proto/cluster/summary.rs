@@ -141,8 +141,8 @@ impl PartitionSummary {
     }
 
     /// If [`TREES_MAX`] buckets already store Merkle leaves, drops the leaves of the smallest one.
-    /// The smallest is chosen because comparing replicas of a bucket without leaves takes a full
-    /// scan. If the bucket later grows, the daily scrub rebuilds its leaves.
+    /// Comparing the replicas of a bucket without leaves takes a full scan, which is cheapest for
+    /// the smallest bucket. If the bucket later grows, the daily scrub rebuilds its leaves.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|entry| entry.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self

@@ -20,8 +20,8 @@ const REMOVED_TOKENS_MAX: usize = 1000;
 /// The maximum number of sessions per user, enough for all of a person's browsers. A sign-in beyond
 /// the limit ends the user's oldest session.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
-/// The session limit for an app user (a user who may use only the deployed app's web pages). The
-/// limit exceeds [`USER_SESSIONS_MAX`] because many terminals often share one such login.
+/// Replaces [`USER_SESSIONS_MAX`] for a user who may use only the deployed app's web pages, because
+/// many terminals often share one such login. Applies from data format level 4 on.
 pub(crate) const APP_USER_SESSIONS_MAX: usize = 256;
 /// The maximum total length of one user's group names. With this limit, the group names of all
 /// users take at most 4 MiB.

@@ -310,8 +310,8 @@ impl ClusterChange {
         }
     }
 
-    /// Whether the change belongs in the access audit log. Changes of membership do; changes of
-    /// data placement do not.
+    /// Whether the change belongs in the access audit log. That covers invites, changes of
+    /// membership, recoveries, and layout plans that accept data loss.
     fn concerns_access(&self) -> bool {
         match self {
             Self::Invite { .. }

@@ -49,8 +49,8 @@ impl State {
             .filter(|(name, _)| !key::is_internal_bucket(name))
     }
 
-    /// Returns the name of the user bucket whose id ends the name of the internal bucket `name`.
-    /// Returns `None` if `name` is not internal, or belongs to no user bucket.
+    /// Returns the name of the user bucket that the internal bucket `name` belongs to. `name` ends
+    /// in that bucket's id. Returns `None` if `name` is not internal, or belongs to no user bucket.
     pub fn parent_bucket_name(&self, name: &str) -> Option<&String> {
         if !key::is_internal_bucket(name) {
             return None;
@@ -332,9 +332,9 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // Releases before 0.6.0 lack the next two checks, but cannot diverge from this one. They
-        // run only below format level 4, where both checks always pass: the state then records
-        // neither in-place restores nor the buckets that the app declares.
+        // Nodes older than 0.6.0 lack the next two checks, but still reach the same state. Such
+        // nodes exist only below format level 4. At those levels both checks always pass, because
+        // the state records neither in-place restores nor the app's declared buckets.
         self.check_not_being_replaced(&name)?;
         if let Some(declared_buckets) = self.declared_app_buckets() {
             self.check_not_declared_by_app(declared_buckets, &name)?;

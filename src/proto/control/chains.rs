@@ -33,7 +33,7 @@ const WRITER_GRACE: Duration = Duration::from_mins(2);
 /// The writer ends a chain whose `current_at_ms` is more than this far in the future, as after the
 /// clock was set back.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(5);
-/// Increments up to this total size never cause a new base.
+/// Increments that together outgrow their base cause a new base, but only above this total size.
 const INCREMENT_BYTES_FREE: u64 = 64 << 20;
 /// This many increments cause a new base, because a restore needs one request per increment.
 const INCREMENTS_MAX: u64 = 10_000;
@@ -200,9 +200,9 @@ impl Chain {
         }
     }
 
-    /// Whether this node should replace the chain with a new base ahead of schedule. It should if
-    /// the increments are large or numerous enough to slow a restore. It also should if the chain
-    /// is in the directory of a writer that has stopped extending it.
+    /// Whether this node should replace the chain with a new base ahead of schedule. That is so if:
+    /// - the increments would slow a restore, and the chain is in S3 or this node's directory; or
+    /// - the chain is in a directory, and its writer has stopped extending it.
     pub fn needs_new_base(&self, conditions: &Conditions) -> bool {
         let is_too_long = self.tip.as_ref().is_some_and(Tip::is_too_long);
         match self.destination {

@@ -36,9 +36,9 @@ impl State {
 
     /// Whether a scheduled task must wait until this copy is promoted.
     ///
-    /// A task with a `call_target` waits, because the cluster itself would make the call. This
-    /// includes a call to the deployed app, whose code might write data, then fail to reach a
-    /// server, and so use up the task's attempts.
+    /// A task with a `call_target` waits, because the cluster itself would make the call. It waits
+    /// even if the target is the deployed app. Otherwise the app might write data, fail to reach a
+    /// server, and use up the task's attempts.
     ///
     /// Other tasks need not wait, because they run only when an external worker claims them.
     pub fn task_awaits_promotion(&self, definition: &Definition) -> bool {

@@ -92,7 +92,8 @@ impl ElectionTimer {
             .is_some_and(|contact_ms| now_ms < contact_ms + self.lease_ms)
     }
 
-    /// Returns the next action if the timeout has expired. The caller must call this often.
+    /// Returns the next action if the timeout has expired. A sole voter starts its first election
+    /// without waiting. The caller must call this often.
     ///
     /// `voter_sets` normally has one set, and has two during a membership change (joint consensus).
     /// An election needs a majority of each set.

@@ -52,8 +52,8 @@ impl Command {
         ) {
             FormatLevel::FOUR
         } else if matches!(self, Self::Audited { .. }) {
-            // A cluster below `OLDEST` may still have a peer with an older release, which would
-            // refuse this command.
+            // `OLDEST` is the lowest supported level. A cluster that has not yet been migrated to
+            // it may still have a peer with an older release, which would refuse this command.
             FormatLevel::OLDEST
         } else {
             FormatLevel::default()

@@ -287,7 +287,10 @@ impl State {
 
     /// Returns the lowest bucket number that may denote a different bucket in `new_state`. Before a
     /// node replaces this state with `new_state`, it must drop the data of all buckets from that
-    /// number on. Returns `None` if no such number is known, or if neither state has reached it.
+    /// number on.
+    ///
+    /// Returns `None` if no fork is detected, if the fork point is unknown, or if neither state
+    /// uses a disputed number.
     ///
     /// `applied_end_index` is the index after the last entry that the node has applied.
     pub fn first_bucket_to_drop(&self, applied_end_index: u64, new_state: &Self) -> Option<u32> {

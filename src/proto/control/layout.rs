@@ -333,7 +333,8 @@ impl State {
     }
 
     /// Recomputes the staged plan if the layout has changed since the plan was staged. The new plan
-    /// omits nodes that are now leaving or removed.
+    /// omits nodes that are now leaving or removed. Drops the plan if it would no longer change
+    /// anything, or would leave no node to own data.
     fn refresh_staged_plan(&mut self) {
         let Some(staged) = self
             .staged_plan

@@ -65,9 +65,9 @@ impl State {
 
 /// Converts the state after its format level has risen from `old_level`.
 pub(super) fn after_level_raise(state: &mut State, old_level: FormatLevel) {
-    // The pending admin operations are derived from the audit log below level 4, and stored from
-    // level 4 on. Derive them one last time. Otherwise the stored value would depend on when each
-    // node last restarted.
+    // Below level 4, the pending admin operations are not stored but derived from the audit log.
+    // Derive them once more before they are first stored. Otherwise the stored value would depend
+    // on when each node last restarted.
     if old_level < FormatLevel::FOUR {
         state.derive_operations();
     }

@@ -4,8 +4,8 @@
 //! The command for such an operation carries its details in an audit record. Applying the command
 //! copies them into [`AdminOperations`], where they outlive the audit entry.
 //!
-//! [`AdminOperations`] is stored from format level 4 on. Below that level, each node derives it
-//! from the audit logs.
+//! [`AdminOperations`] is stored only from version 4 of the cluster's data formats on. With an
+//! older version, each node derives it from the audit logs.
 
 use std::collections::BTreeMap;
 

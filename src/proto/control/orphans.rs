@@ -18,9 +18,8 @@ use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// The maximum number of JSON field names collected per bucket. The names serve to recognize the
-/// internal bucket that stores a map's strong (linearizable) fields, and no map has this many
-/// strong fields.
+/// The maximum number of JSON field names collected per bucket. A bucket with more names cannot be
+/// the internal bucket that stores a map's strong (linearizable) fields.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {
@@ -120,9 +119,9 @@ fn infer_kind(object: &Object) -> Option<Kind> {
 }
 
 impl State {
-    /// Creates a definition for each stored bucket whose number is in `skipped_numbers`, the
-    /// numbers that the lost log entries may have assigned. Returns the names and kinds of the new
-    /// buckets.
+    /// Creates definitions for the stored buckets whose numbers are in `skipped_numbers`. These are
+    /// the numbers that the lost log entries may have assigned. Returns the names and kinds of the
+    /// new buckets.
     pub fn adopt_orphans(
         &mut self,
         stored_buckets: &StoredBuckets,

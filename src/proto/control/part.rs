@@ -20,8 +20,8 @@ use crate::refusal::Refused;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::DRAIN_REASON_BYTES_MAX;
 
-/// How a node departs from the cluster. This type is stored, so variants are appended, never
-/// reordered.
+/// How a node departs from the cluster. This enum is persisted by variant index, so add variants
+/// only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeDeparture {
     /// A live node hands over its data and leaves.
@@ -134,8 +134,8 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Counts the partitions that may lose acknowledged writes if the cluster continues without the
-    /// removed nodes whose data loss has not been accepted.
+    /// Counts the partitions that may lose acknowledged writes because of the removed nodes. Nodes
+    /// that were removed with `accept_loss` are ignored.
     fn count_partitions_at_risk(&self) -> usize {
         let is_removed = |node: &&NodeId| {
             self.members

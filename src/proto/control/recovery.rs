@@ -132,12 +132,12 @@ impl State {
             .push(author, audit_text, record, AuditOutcome::Changed);
     }
 
-    /// Advances all counters past the ids that lost log entries may have issued. Skips once, and
-    /// once more for each recovery among those entries.
+    /// Advances all counters past the ids that lost Raft log entries may have issued. Those entries
+    /// may include recoveries, which skipped ids too, so this adds one more skip for each.
     ///
     /// `adopted_layout_version` is the highest layout version that the node is known to have used.
-    /// Each recovery added `LAYOUT_VERSIONS_SKIPPED` to it, so it reveals how many recoveries are
-    /// missing from `recovery_count`.
+    /// Dividing it by `LAYOUT_VERSIONS_SKIPPED` gives the number of recoveries, including the lost
+    /// ones.
     pub fn skip_lost_ids(&mut self, adopted_layout_version: u64) {
         for _ in 0..=(adopted_layout_version / LAYOUT_VERSIONS_SKIPPED)
             .saturating_sub(self.recovery_count())

@@ -38,9 +38,10 @@ pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Ref
     }
 }
 
-/// Checks that a bucket's changes can be sent to both a sink (an external receiver) and a second
-/// site (another cluster). A `Strong` bucket fails although a sink can send it, so `put_sink` skips
-/// this check for that kind.
+/// Checks that a bucket's changes can be replicated to a second site (another cluster).
+///
+/// `put_sink` also uses this check for sinks, which send changes to external receivers. It skips
+/// the check for a `Strong` bucket, whose changes can go to a sink but not to a second site.
 pub(super) fn check_changes_sendable(name: &str, kind: Kind) -> Result<(), Refused> {
     let explanation = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),

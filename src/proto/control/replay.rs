@@ -33,9 +33,9 @@ impl LossyReplay {
         }
 
         if let Command::IfUnchanged { digest, command } = &command {
-            // A creation must fail if the name is still taken, which means that the old resource's
-            // removal was lost. Without its precondition, the new resource would inherit the old
-            // resource's state.
+            // A creation keeps its precondition. If the lost entry removed an earlier resource of
+            // the same name, that resource still exists, and an unconditional creation would
+            // inherit its state.
             let digest_if_absent = State::default().digest_of_replaced_value(command);
             let is_creation =
                 command.edited_resource().is_some() && digest_if_absent == Some(*digest);

@@ -53,8 +53,10 @@ pub struct UnfinishedRestore {
     pub opened_backup_time: Option<String>,
 }
 
-/// A step of a restore. These commands need format level 4. They are stored in the Raft log, so
-/// variants are appended, never reordered.
+/// A step of a restore. The cluster's format version (`FormatLevel`) must be at least 4 for these
+/// commands.
+///
+/// The Raft log stores this enum by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreCommand {
     /// Marks the cluster as a restored copy, which contacts no external server. See
@@ -201,8 +203,9 @@ impl UnfinishedRestore {
     pub fn open_buckets_command(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
         let mut new_record = self.clone();
         new_record.closed_buckets.retain(stays_closed);
-        // End the restore, by removing its marker, if no bucket stays closed. Also end it if only
-        // the replaced bucket does: its staging bucket was abandoned, so it must reopen.
+        // Removing the marker ends the restore. Do so if no bucket stays closed, or only the bucket
+        // that was to be replaced. In the latter case the replacement has been cancelled, so that
+        // bucket must reopen with its old content.
         if new_record
             .closed_buckets
             .iter()

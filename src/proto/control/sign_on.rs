@@ -76,11 +76,11 @@ pub fn may_revoke_rights(old: &Settings, new: &Settings) -> bool {
 }
 
 /// Returns the OIDC settings that determine this user's scopes, joined into one string. The string
-/// is empty for a non-OIDC user, and below format level 4.
+/// is empty for a non-OIDC user, or if the cluster's data format level is below 4.
 ///
-/// A change of this string invalidates the sign-in links and invites that the user has issued. The
-/// user's stored scopes cannot serve that purpose: they are refreshed only at sign-in, so they can
-/// outlast a revoked grant.
+/// Sign-in links and invites that depend on the user become invalid when this string changes.
+/// Checking the user's stored scopes would not be enough, because they are refreshed only at
+/// sign-in and so can outlast a revoked grant.
 pub fn oidc_settings_snapshot(state: &State, user: &User) -> String {
     if !user.is_oidc_user() || state.level() < FormatLevel::FOUR {
         return String::new();

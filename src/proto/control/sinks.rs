@@ -346,8 +346,10 @@ impl State {
     }
 
     /// Removes `bucket`, which a restore has closed, from a sink. The sink remains if it has other
-    /// buckets, because those may have undelivered changes. Below the format level of
-    /// `KeepsSinksOfOpenBuckets`, the whole sink is always removed.
+    /// buckets, because those may have undelivered changes.
+    ///
+    /// If the cluster's format level is too old for the rule `KeepsSinksOfOpenBuckets`, the whole
+    /// sink is removed in any case.
     fn detach_closed_bucket(&mut self, sink_name: &str, bucket: &str) -> Result<Applied, Refused> {
         let mut sink = self.sink(sink_name)?.clone();
         sink.feeds.remove(bucket);

@@ -125,9 +125,9 @@ impl TrustCommand {
 }
 
 impl State {
-    /// Whether `key` belongs to `node`. A node without a pinned key is always accepted until
-    /// `is_enforced` is set. From then on it needs `vouchers`: its own voucher, then that of the
-    /// member that admitted it, and so on.
+    /// Whether `key` belongs to `node`. If the node has no pinned key, any key is accepted until
+    /// `is_enforced` is set. From then on, `vouchers` must be a chain that starts with the node's
+    /// own voucher and ends with one signed by a member's pinned key.
     ///
     /// The peer must already have proved that it holds the private key. Removed nodes are rejected
     /// by the transport, not here.

@@ -4,13 +4,13 @@
 //!
 //! Invariants:
 //! - Only one machine restarts at a time. A rollback does not wait for a machine that is down.
-//! - No machine restarts before all machines have downloaded the release.
+//! - No machine restarts before all machines have downloaded the release, except in a rollback.
 //! - The first failure stops the rollout.
 //!
 //! During a rollout, the old and the new release apply the same [`UpdateCommand`]s from the Raft
 //! log, and must reach the same state. So any change to the behaviour of
-//! `State::apply_update_command` needs a new format level. [`Rollout::next_action`] only reads the
-//! state, so it may change in any release.
+//! `State::apply_update_command` must be gated on a new version of the cluster's data formats (a
+//! format level). [`Rollout::next_action`] only reads the state, so it may change in any release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -207,8 +207,8 @@ impl Rollout {
     ) -> RolloutAction {
         let runs_previous_release =
             self.stage != Stage::Finalized && local.running_release == self.previous_release;
-        // Any newer release also counts as the target, because an operator may have installed it
-        // manually. The exception is the release that an unfinalized rollback is leaving.
+        // A release newer than the target also counts, because an operator may have installed it
+        // manually. Exclude `previous_release`, which is the newer one during a rollback.
         let runs_target_release =
             !runs_previous_release && !release::is_newer(&self.release, local.running_release);
 

@@ -146,9 +146,9 @@ pub enum DiagnosisQuery {
     PlannedPackage(String),
     /// Requests summaries of the crash reports that were created since this wall time.
     CrashesSince(u64),
-    /// Requests those of the node's backups that have increments.
+    /// Requests the list of the full backups (bases) in the node's backup directories.
     BackupBases,
-    /// Requests the names and sizes of the increments of the backup with this name.
+    /// Requests the names and sizes of the incremental backups that follow the named full backup.
     BackupChain(String),
 }
 

@@ -16,9 +16,9 @@ pub const ENCRYPTED_SUFFIX: &str = ".age";
 /// How far in the future a backup may be dated and still count as the newest. Without this
 /// tolerance, setting the clock back slightly would cause an extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// A gap between backups that exceeds both this time and 2.5 intervals suggests that the clock is
-/// far ahead. No old backup is deleted then, because the new one may lack values that wrongly
-/// seemed expired.
+/// A gap between backups that exceeds both this time and 2.5 backup intervals suggests that the
+/// clock is far ahead. Such a clock makes values expire early, so the new backup may lack them. No
+/// old backup is deleted in that case.
 const PLAUSIBLE_GAP_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup of this cluster that this node has written.
@@ -59,7 +59,7 @@ impl<Dir> Schedule<Dir> {
         }
     }
 
-    /// The last time, up to `now_ms`, at which this slot was due.
+    /// The last time, up to `now_ms`, at which the node with `node_index` was scheduled to back up.
     pub fn last_scheduled_ms(&self, now_ms: u64, (node_index, node_count): (u64, u64)) -> u64 {
         let interval_ms = millis(self.interval).max(1);
         let offset_ms = node_index * interval_ms / node_count.max(1);

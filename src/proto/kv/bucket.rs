@@ -60,7 +60,7 @@ const PREFIX_BIT: u32 = 1 << 30;
 pub const CHANGE_LOG_BIT: u32 = 1 << 31;
 /// A flag in a bucket id: the bucket is internal, and each of its keys is stored in the same
 /// partition as a related key of another bucket. The last byte of each key is that partition's
-/// number. Needs format level 4.
+/// number. Such buckets require version 4 of the cluster's data formats (format level 4).
 pub const COLOCATED_BIT: u32 = 1 << 29;
 
 /// What decides a key's partition. It is fixed when the bucket is created.

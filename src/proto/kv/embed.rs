@@ -10,8 +10,8 @@ pub const DEPTH_MAX: usize = 50;
 /// The maximum length of a number. Python accepts at most 4,300 digits, and Java's Jackson at most
 /// 1,000. Real data, such as a sensor reading, needs far fewer than 100.
 pub const NUMBER_BYTES_MAX: usize = 100;
-/// The maximum number of digits in an exponent. PostgreSQL rejects five digits, even in a negative
-/// exponent.
+/// The maximum number of digits in an exponent, without leading zeros. A double needs at most
+/// three. Negative exponents are limited too, because PostgreSQL rejects a number like `1e-99999`.
 const EXPONENT_DIGITS_MAX: usize = 3;
 /// `serde_json` treats an object key with this prefix as an internal marker.
 const RESERVED_PREFIX: &str = "$serde_json::private::";

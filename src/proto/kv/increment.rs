@@ -61,8 +61,8 @@ impl Runs {
         }
     }
 
-    /// Returns the record that must be durable before `position` is issued, or `None` if this
-    /// record already covers it.
+    /// Returns a copy of `self` whose reservations cover `position`, or `None` if `self` already
+    /// covers it. The copy must be durable before `position` is issued.
     pub fn reserving(&self, position: Position) -> Option<Self> {
         if self.resolve(Some(position)) == position.seqno && self.find(position.run).is_some() {
             return None;
@@ -80,10 +80,12 @@ impl Runs {
 
     /// The sequence number from which the node lists its changes for a cursor at `position`.
     ///
-    /// If the position's run is unknown, returns 0, because the index may have been replaced. If
-    /// the position is beyond its run's reservation, returns the end of the reservation. The data
-    /// directory was then restored from an older copy, and the numbers above the reservation have
-    /// been reused.
+    /// That is normally `position.seqno`, with two exceptions:
+    /// - It is 0 if `position` is `None` or its run is unknown, because the index may have been
+    ///   replaced.
+    /// - It is the end of the run's reservation if `position` is beyond that. The data directory
+    ///   must have been restored from an older copy, so the numbers above the reservation were
+    ///   reused.
     pub fn resolve(&self, position: Option<Position>) -> u64 {
         let Some(position) = position else { return 0 };
         if Mutant::TrustAnyPosition.is_on() {
@@ -123,7 +125,8 @@ pub struct Replica {
     pub is_reader: bool,
 }
 
-/// The copies of one key that at least one node has listed. A reader without a copy has no entry.
+/// A key that at least one node has listed, with all its copies, listed or not. A reader without a
+/// copy has no entry.
 #[derive(Debug, Clone, Copy)]
 pub struct ChangedKey<'r>(pub &'r [Replica]);
 

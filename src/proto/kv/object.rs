@@ -112,8 +112,9 @@ pub struct DedupRecord {
     /// [`Object::convert_dedup_expiry`].
     pub valid_until_ms: u64,
     /// The context that was returned to the client, so that a retry gets the same response. Set
-    /// only if the client sent an `Idempotency-Key`. In a `map` bucket, it holds a flag instead:
-    /// see `reconcile_marker`.
+    /// only if the client sent an `Idempotency-Key`.
+    ///
+    /// A `map` bucket reuses this field as a flag for merges: see `map::retries::reconcile_marker`.
     pub client_context: Option<Context>,
 }
 
@@ -399,9 +400,9 @@ pub struct NewVersion {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DedupClock {
     pub now_ms: u64,
-    /// Whether the node has just started. Stored expiry times may then refer to the previous
-    /// process's monotonic clock, so even a record that appears expired deduplicates retries. Such
-    /// a record does not count towards the limit on recent idempotency keys.
+    /// Whether the node has just started. If so, `still_deduplicates` accepts even records that
+    /// appear expired, because their expiry times may refer to the previous process's monotonic
+    /// clock. `is_unexpired` ignores this flag.
     pub has_just_started: bool,
 }
 

@@ -26,7 +26,8 @@ pub fn partition_of_prefix(bucket: BucketId, prefix: &[u8]) -> Option<PartitionI
         .then(|| partition_of(bucket, prefix))
 }
 
-/// A key's position on the consistent hash ring. Its top byte is the partition.
+/// A key's position on the consistent hash ring. Its top byte is the partition, except in change
+/// logs and colocated buckets.
 pub fn ring_position(bucket: BucketId, key: &[u8]) -> u64 {
     match PartitionBy::of_bucket(bucket) {
         PartitionBy::Key => key_hash(bucket, key),

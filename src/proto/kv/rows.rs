@@ -263,8 +263,9 @@ impl KeyedObject {
         }
 
         match kind {
-            // Drop the causal context and the deduplication records. These kinds merge by highest
-            // timestamp or Paxos ballot, except for maps, whose brief rows are never merged.
+            // Merging these kinds compares only timestamps or Paxos ballots, so drop the causal
+            // context and the deduplication records. Maps do not need them either, because brief
+            // rows of maps are never merged.
             Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
                 object = Object {
                     siblings: object.siblings,

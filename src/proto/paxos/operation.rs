@@ -77,8 +77,8 @@ pub struct Request {
     /// in that proposal. The list starts with the first proposal in which the operation changed the
     /// state, and includes every retry after that.
     ///
-    /// A proposal is identified by the first version that it writes. This has the type `Ballot` and
-    /// the same dot as the proposal's Paxos ballot, but may have a higher timestamp.
+    /// The `Ballot` is the version of the proposal's first write, which identifies the proposal. It
+    /// has the same dot as the proposal's Paxos ballot, but may have a higher timestamp.
     pub(super) attempts: Vec<(Ballot, OperationOutcome)>,
 }
 

@@ -41,10 +41,12 @@ impl Promise {
     /// If the promise is still valid, returns the cell (the key's Paxos state) on which the next
     /// proposal may build. `local_copy` is this node's replica of the key.
     ///
-    /// If another node has proposed since, the owners store a higher ballot and so reject a
-    /// proposal that uses this promise. A purge can erase that ballot, so the promise is invalid
-    /// once the purge floor changes. A change of owners can lose the raised floor, so the promise
-    /// is also invalid once the epoch changes.
+    /// Skipping the prepare round is safe even if another node has proposed in the meantime: the
+    /// owners then store a higher ballot, and reject this node's proposal. Two changes can defeat
+    /// that check, so each invalidates the promise:
+    ///
+    /// - The purge floor changes. A purge can erase the higher ballot.
+    /// - The epoch changes. New owners may not know that the purge floor has risen.
     pub fn into_base_cell(
         self,
         local_copy: Option<&Object>,

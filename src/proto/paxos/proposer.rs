@@ -627,9 +627,9 @@ fn apply_batch<T>(
             }
         };
         is_changed |= took_effect;
-        // Record a retry even if it changes nothing. The state remembers only this node's latest
-        // proposal, so this one may erase the evidence of the earlier attempt. A further retry then
-        // needs this entry to determine the outcome.
+        // Record a retry in `attempts` even if it changes nothing. `state` remembers only this
+        // node's latest proposal, so the current proposal may erase the evidence of the earlier
+        // attempt. Without this entry, a further retry could not determine the outcome.
         if took_effect || !request.has_had_no_effect() {
             request.attempts.push((version, outcome.clone()));
         }

@@ -14,7 +14,7 @@ use ringfort_base::id::NodeId;
 
 /// How long to wait for a majority.
 const TIMEOUT_MS: u64 = 300;
-/// How long to wait for more responses once a majority has responded without agreeing.
+/// How long to wait for more responses if a majority has responded and there is no verdict yet.
 const GRACE_MS: u64 = 10;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -51,12 +51,12 @@ impl FastRead {
         }
     }
 
-    /// Makes the result uncertain if one of these owners does not respond, or has a higher ballot
-    /// than the majority.
+    /// Makes the result uncertain if one of these owners does not respond, has an outstanding
+    /// promise, or has accepted a higher ballot than the majority.
     ///
-    /// That owner may be the only one that has accepted a newer proposal, which anti-entropy repair
-    /// could spread to a majority after the read. The other owners show no sign of such a proposal
-    /// if it skipped the prepare round.
+    /// A proposal that skips the prepare round may reach only one owner, and leave no promise on
+    /// the others. Without this check, the read could miss that proposal, and anti-entropy repair
+    /// could then spread it to a majority.
     #[must_use]
     pub fn with_required_owners(self, required_owners: Owners) -> Self {
         Self {

@@ -1,5 +1,5 @@
 //! The Paxos messages for a strong (linearizable) key: requests to the key's owners (replicas), and
-//! their responses. Variants are appended, never reordered.
+//! their responses. The enums are encoded by variant index, so add variants only at the end.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,8 @@
-//! One node's in-memory list of the online devices of a bucket, by presence id. An online id has
-//! one stored row ([`PresenceClaim`]) for each node at which its device renews the id. The roster
-//! omits the rows' values.
+//! One node's in-memory list of the online devices of a bucket, by presence id.
+//!
+//! A device stays online by renewing its id periodically. Each node that receives these renewals
+//! stores one row ([`PresenceClaim`]) for the id. The roster summarizes the rows, without their
+//! values.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -24,7 +26,7 @@ pub struct PresenceCount {
     pub id_count: u64,
     /// The number of ids whose nodes are all unreachable.
     pub unreachable_id_count: u64,
-    /// The number of ids at each node. An id that renews at several nodes counts at each of them.
+    /// The number of ids for which each node has a row. An id can count at several nodes.
     pub by_node: BTreeMap<NodeId, u64>,
 }
 

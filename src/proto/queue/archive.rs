@@ -1,7 +1,8 @@
-//! A group of jobs is stored as one row, which has room for only a few dead (expired or permanently
-//! failed) jobs. Older dead jobs move to the queue's archive, where each gets its own row in the
-//! same bucket. Indexes, counts and backups thus treat an archived job like a dead job without a
-//! group.
+//! A queue's archive of dead (expired or permanently failed) jobs.
+//!
+//! A group of jobs is stored as one row, which has room for only a few dead jobs. Older ones move
+//! to the archive, where each gets its own row in the same bucket. Indexes, counts and backups thus
+//! treat an archived job like a dead job without a group.
 //!
 //! ```text
 //! key = ~dead/GROUP/JOB

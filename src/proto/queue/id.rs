@@ -1,6 +1,8 @@
-//! The job ids and receipts that clients see. A group of jobs is stored as one row. Ids and
-//! receipts include that row's key, so a request need not name the group as well. A put enqueues a
-//! job, and a take leases it to a worker.
+//! The job ids and receipts that clients see. A worker gets a receipt when it *takes* (leases) a
+//! job.
+//!
+//! All jobs of a group are stored in one row. Ids and receipts include that row's key, so a request
+//! need not name the group as well.
 
 use std::fmt;
 

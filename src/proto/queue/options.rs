@@ -1,8 +1,7 @@
 //! The options of a job, with their defaults and limits.
 //!
-//! Their JSON is a stored format, because an *app object* saves the options of the jobs that it
-//! enqueues. An app object is an instance of a class in the user's deployed app, with persistent
-//! state.
+//! The JSON form of the options must stay compatible, because *app objects* store it for the jobs
+//! that they enqueue. An app object is a persistent instance of a class in the deployed app.
 
 use serde::{Deserialize, Serialize};
 

@@ -10,8 +10,10 @@ use super::row::{JobStage, QueueRow};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 
-/// A request about one queue. A node sends `Offer` and `Wait` to find a job for a worker. It uses
-/// the same `now_ms` to dequeue the job, so both nodes agree on which jobs are ready.
+/// A request about one queue. A node sends `Offer` and `Wait` to find a job for a worker.
+///
+/// `now_ms` is the time that the sender will use to dequeue the job. Sending it makes both nodes
+/// agree on which jobs are ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueRequest {
     /// Requests the keys of up to `limit` ready rows.
@@ -24,8 +26,8 @@ pub enum QueueRequest {
         partitions: Partitions,
         is_interactive: bool,
     },
-    /// Counts the `bytes` that a job has written against the write quota of `device`, the client
-    /// device that enqueued the job.
+    /// Charges the `bytes` that a job has written to the write quota of `device`, the client device
+    /// that enqueued the job.
     Charge { device: Tag, bytes: u64 },
 }
 

@@ -277,9 +277,8 @@ impl Job {
     /// Why the job must be marked dead at `time`, or `None` if it stays live.
     pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<CauseOfDeath> {
         let now_ms = time.now_ms;
-        // A job also counts as expired if its enqueue time lies more than a TTL in the future,
-        // provided that the nodes' clocks agree. The time has then jumped back, so the job's age is
-        // unknown.
+        // An enqueue time more than one TTL in the future means that the clock has jumped back. The
+        // job's age is then unknown, so it counts as expired, but only if the nodes' clocks agree.
         let is_too_old = |ttl_ms| {
             now_ms >= self.enqueued_ms.saturating_add(ttl_ms)
                 || (time.uncertainty_ms == 0
@@ -329,7 +328,7 @@ impl QueueRow {
         serde_json::from_slice(bytes).ok()
     }
 
-    /// Returns `None` if the row has no jobs, in which case its key can be deleted.
+    /// Returns `None` if the row has neither live nor dead jobs. Its key can then be deleted.
     pub fn encode(&self) -> Option<Vec<u8>> {
         if self.jobs.is_empty() && self.dead_jobs.is_empty() {
             return None;

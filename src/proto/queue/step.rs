@@ -2,8 +2,9 @@
 //! to a worker, and a report gives the worker's result. Steps and replies are sent between nodes,
 //! so their variants are appended, never reordered.
 //!
-//! A group is stored as one row. A job is dead once it has expired or permanently failed. The
-//! group's oldest dead jobs move to the archive, where each has its own row.
+//! A group is a sequence of jobs that run in order, and is stored as one row. A job is dead once it
+//! has expired or permanently failed. The group's oldest dead jobs move to the archive, where each
+//! has its own row.
 //!
 //! Jobs are enqueued by clients, by other jobs, and by app objects (stateful objects of the user's
 //! deployed app).
@@ -29,7 +30,7 @@ const RELEASE_PAUSE_MS: u64 = 1_000;
 /// Each level of [`Reserve`] lets a group exceed its limits by this many jobs, and by
 /// [`JOB_BYTES_MAX`] bytes.
 const RESERVE_JOBS: usize = 32;
-/// The limits for a whole row, including dead jobs that are not archived yet. They keep the row
+/// The limits for a row that holds dead jobs. They count both live and dead jobs, and keep the row
 /// below the store's maximum value size.
 const ROW_JOBS_MAX: usize = 576;
 const ROW_BYTES_MAX: usize = 768 << 10;
@@ -559,8 +560,8 @@ impl QueueRow {
         }
     }
 
-    /// Applies a worker's report. The worker's receipt stays valid until the next take, even if the
-    /// lease has expired. So work that finishes late need not be repeated.
+    /// Applies a worker's report. An expired lease does not invalidate the report unless the job
+    /// has been taken again, so work that finishes late need not be repeated.
     fn apply_report(&mut self, job_id: Tag, take_id: Tag, report: &Report) -> Reply {
         let start_ms = self.cluster_time().latest_ms();
         // Reports must not grow the row without bound while its dead jobs wait for the archive.

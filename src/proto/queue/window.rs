@@ -1,10 +1,10 @@
 //! A *window* is one node's cache of the rows at the front of a job queue. The node offers the jobs
 //! in those rows to workers.
 //!
-//! A row stores one group of jobs. Its *ready time* is when its first job may run, and the queue's
-//! `ready` index sorts the rows by ready time. The caller loads rows from that index into the
-//! window, and reports every row change to the window. The window thus holds exactly the rows up to
-//! its end position, and later rows cost no memory.
+//! A row stores one group of jobs, or one job that has no group. Its *ready time* is when its first
+//! job may run, and the queue's `ready` index sorts the rows by ready time. The caller loads rows
+//! from that index into the window, and reports every row change to the window. The window thus
+//! holds exactly the rows up to its end position, and later rows cost no memory.
 //!
 //! An *offer* is a list of ready rows from which a worker may try to take a job. A row's *primary*
 //! is its first live replica.

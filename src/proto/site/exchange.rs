@@ -178,12 +178,11 @@ pub fn is_valid_object(object: &Object, kind: Kind) -> bool {
 }
 
 /// Returns how much longer this tombstone must be kept in a bucket that the sites share. The result
-/// is 0 unless a deleted value of a `map` bucket had counters.
+/// is 0 unless it is the tombstone of a `map` value with counters.
 ///
-/// Such a tombstone holds each counter's value at the deletion. If the other site concurrently
-/// increments the counter, the merge subtracts that value, so only the increment survives. After an
-/// early purge, a new write of the key would replace the other site's tombstone too, and the
-/// deleted count would come back.
+/// Such a tombstone records each counter's value at the deletion. A merge subtracts that value from
+/// a counter that the other site has concurrently incremented, so only the increment survives. If
+/// the tombstone were purged too early, the deleted count could come back.
 pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
     match map::resets_expire_at_ms(object) {
         Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),
@@ -241,7 +240,7 @@ pub struct OfferedBucket {
     pub is_linked: bool,
 }
 
-/// The status that a site sends every few seconds.
+/// The status that the sites exchange about once a second.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteStatusReport {
     /// The number of changes that the other site has not received yet.

@@ -22,6 +22,8 @@ const MAX_REMOVED_PERCENT_DEFAULT: u8 = 10;
 /// How long one import attempt may take.
 const ATTEMPT_TIME_LIMIT: &str = "1h";
 
+/// What an import does with the keys that its file lacks.
+///
 /// This enum is persisted by variant index, so add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -33,6 +35,8 @@ pub enum Mode {
     Mirror,
 }
 
+/// The format of the imported file.
+///
 /// This enum is persisted by variant index, so add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]

@@ -5,8 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::tasks::ledger::LedgerOutcome;
 
-/// A file is probably the wrong file if the percentage of the bucket's keys that it lacks exceeds
-/// both this value and `max_removed_percent`. None of its rows is stored without approval.
+/// A file that lacks more than this percentage of the bucket's keys is probably the wrong file, so
+/// none of its rows is stored without approval. If the import's `max_removed_percent` is higher,
+/// that limit applies instead.
 const WRONG_FILE_PERCENT: u8 = 50;
 
 /// Why an import did not succeed. [`Self::description`] explains each variant.

@@ -57,9 +57,9 @@ pub struct SourceImportState {
     /// remove too many keys.
     pub blocked_file: Option<FileHash>,
     pub approved_file: Option<FileHash>,
-    /// The bucket's key count before the first blocked import, which is the base for the percentage
-    /// of keys that a file would remove. A blocked import may still add rows, so the current count
-    /// would understate that percentage.
+    /// The bucket's key count before the first blocked import. The percentage of keys that a file
+    /// would remove is computed from this count. The current count would understate the percentage,
+    /// because a blocked import may still add rows.
     pub key_count_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
@@ -134,7 +134,7 @@ pub enum SourceCommand {
         name: String,
         at_ms: u64,
     },
-    /// Lets a blocked mirror import store and remove rows, and requests a run.
+    /// Approves the blocked file with this hash for import, and requests a run.
     Approve {
         name: String,
         hash: FileHash,
@@ -311,9 +311,9 @@ impl Source {
 
     /// Returns the failure that needs an operator's attention, if any.
     ///
-    /// Misses are reported only after at least `ALARM_MISSES_MIN` in a row, and more than
-    /// `member_count`. Every member thus gets a chance, in case only one of them can reach the
-    /// file.
+    /// Consecutive misses are reported only once their number reaches `ALARM_MISSES_MIN` and
+    /// exceeds `member_count`. This gives every cluster member a turn, in case only one of them can
+    /// reach the file.
     pub fn failure_to_report(&self, task: &Task, member_count: usize) -> Option<ImportFailure> {
         let last_history_row = task
             .ledger_rows

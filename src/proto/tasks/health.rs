@@ -6,12 +6,12 @@ use super::definition::Definition;
 use super::ledger::{LedgerOutcome, RunResult};
 use super::state::Task;
 
-/// A run counts as failing if no attempt has reached the program this long after the scheduled
-/// time. Without this rule, the failure would show only much later, when the run is abandoned and
-/// recorded in the task's history.
+/// A run counts as failing if, this long after its scheduled time, its attempts have all failed to
+/// reach the program. Without this rule, the failure would show only much later, when the run is
+/// abandoned.
 const PROGRAM_UNREACHED_MS: u64 = 60_000;
 /// A continuous task is restarted at once after a failure. It counts as failing after this many
-/// failures within [`RESTART_WINDOW_MS`].
+/// consecutive failures within [`RESTART_WINDOW_MS`].
 const FAILING_RESTART_COUNT: usize = 3;
 const RESTART_WINDOW_MS: u64 = 10 * 60_000;
 

@@ -29,7 +29,8 @@ const CHECKSUM_TAG: &[u8] = b"ledger row";
 pub enum LedgerOutcome {
     Ok,
     Failed,
-    /// The work began, but no result was reported.
+    /// The work began, but no result was reported. Also used for a summary row that merges rows
+    /// with different outcomes.
     Unknown,
     /// No work began.
     Missed,

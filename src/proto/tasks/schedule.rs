@@ -11,7 +11,7 @@ use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
 /// The maximum number of cron ticks in one [`Ticks`] series, which is one row of a task's history.
-/// The limit bounds how long the scheduler handles no heartbeats while it enumerates the ticks.
+/// The limit exists because the scheduler cannot handle heartbeats while it enumerates ticks.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// This enum is persisted by variant index, so add variants only at the end.

@@ -46,7 +46,8 @@ const LEADER_GAP_MS_MAX: u64 = 1500;
 /// After that, the attempt is recorded as expired.
 const TAKEOVER_GRACE_MS: u64 = 1000;
 
-/// A node's request to the scheduler. Variants are appended, never reordered.
+/// A node's request to the scheduler. It is encoded by variant index, so add variants only at the
+/// end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskRequest {
     /// Requests an attempt for `holder` to run.
@@ -76,7 +77,7 @@ pub enum TaskRequest {
     RetireIfTimedOut(ProgramSession),
 }
 
-/// The scheduler's response. Variants are appended, never reordered.
+/// The scheduler's response. It is encoded by variant index, so add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskResponse {
     Lease(Lease),
@@ -153,8 +154,9 @@ pub struct Scheduler {
     /// The ids of the sessions that the scheduler has decided to retire. They get no further lease,
     /// even if the `Retire` command is lost.
     retiring_sessions: BTreeSet<u64>,
-    /// The current second and the attempts started in it, to enforce `TASK_STARTS_PER_S_MAX`. A
-    /// start is identified by the task's revision before it, which is unique across all tasks.
+    /// The current second and the attempts started in it, to enforce `TASK_STARTS_PER_S_MAX`. Each
+    /// attempt is represented by the `revision` that its task had before the start. Revisions are
+    /// unique across all tasks.
     starts_this_second: (u64, BTreeSet<u64>),
 }
 
@@ -646,9 +648,9 @@ impl TaskTimers {
                 Decision::NextAttempt { holder },
             ),
             (Some(Run { last_attempt, .. }), _) => {
-                // Back off only if the latest attempt ran and failed, which is the case if
-                // `last_attempt` has the task's current fencing token. An attempt that could not
-                // start the work is not stored in `last_attempt`, and is retried at once.
+                // Back off only after an attempt that ran and failed. An attempt that could not
+                // start the work is retried at once. It is not stored in `last_attempt`, whose
+                // fence then differs from the task's.
                 let failed_attempt = last_attempt
                     .as_ref()
                     .filter(|ended_attempt| ended_attempt.fence == task.fence);
@@ -787,9 +789,9 @@ impl TaskTimers {
             return Some(Decision::RewindCursor);
         }
 
-        // Undo a rewind of the cursor if the clock has jumped forward again. This cannot wait,
-        // because a second rewind would overwrite the saved cursor. Skipping zero ticks at
-        // `cursor_ms` moves the cursor there.
+        // If the clock has jumped forward again after a rewind, restore the old cursor. Do it at
+        // once, because a second rewind would overwrite the saved value. A decision to skip zero
+        // ticks at `cursor_ms` moves the cursor there.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";

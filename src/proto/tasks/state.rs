@@ -8,9 +8,12 @@
 //! Commands carry precomputed ticks, so applying them needs no time zone database. Nodes thus reach
 //! the same state even if their releases bundle different databases.
 //!
-//! Invariants: each fencing token is issued once. Every tick up to the cursor either belongs to the
-//! current run or has a ledger row. A decision of the scheduler is applied only if it comes from
-//! the latest Raft leader and names the task's current revision.
+//! Invariants:
+//! - Each fencing token is issued once.
+//! - Every tick up to the cursor has been recorded in the ledger, unless it belongs to the current
+//!   run or to `Task::replaced_schedule`.
+//! - A decision of the scheduler is applied only if it comes from the latest Raft leader and names
+//!   the task's current revision.
 
 use std::collections::BTreeMap;
 
@@ -52,8 +55,8 @@ pub struct Tasks {
     pub fence_floor: u64,
     /// The latest leader that announced itself.
     pub leader: Option<Leader>,
-    /// The program sessions (processes) that may hold locks in registers (sets of named locks).
-    /// This field is serialized separately.
+    /// The sessions that may hold locks. A session is one process of an external program. This
+    /// field is serialized separately.
     #[serde(skip)]
     pub sessions: Shared<ProgramSessions>,
 }
@@ -129,7 +132,7 @@ pub enum TaskCommand {
     },
     /// Announces a leader, so that the decisions of earlier leaders are refused.
     AnnounceLeader(Leader),
-    /// Lets a program session hold locks in a register.
+    /// Lets a program session hold locks in a register, which is a named set of locks.
     Enrol {
         session: ProgramSession,
         url: Option<String>,
@@ -184,7 +187,7 @@ pub enum Decision {
         is_manual: bool,
         holder: AttemptHolder,
     },
-    /// Starts the next attempt. It replaces a running attempt whose holder has timed out.
+    /// Starts the next attempt, either as a retry or to replace an attempt whose holder timed out.
     NextAttempt { holder: AttemptHolder },
     /// Ends an attempt whose holder reported nothing.
     ExpireAttempt { note: String },
@@ -533,9 +536,9 @@ impl Task {
             return None;
         }
 
-        // Assume a jump if the clock is past the old cursor by more than the allowed start delay.
-        // Also assume one if a tick before the old cursor is still unhandled, because a gradually
-        // advancing clock would have reached that tick first.
+        // Assume a jump if the clock is past the old cursor by more than the allowed start delay,
+        // or if a tick before the old cursor is still unhandled. Had the clock advanced gradually,
+        // the task would have handled that tick.
         let has_clock_jumped = now_ms
             > self.cursor_before_rewind_ms + self.definition.start_delay_ms_max
             || self
@@ -553,8 +556,8 @@ impl Task {
     /// decides.
     /// - Up to `CLOCK_STEP_MS_MAX`: never rewind.
     /// - Above `CURSOR_AHEAD_MS_MAX`: always rewind.
-    /// - In between: rewind only if the cursor covers the next tick and that tick has not run,
-    ///   according to the current run and the recent ledger rows.
+    /// - In between: rewind only if the next tick would otherwise be skipped without ever running.
+    ///   The current run and the recent ledger rows show whether it has run.
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
         let is_blocked = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_recently(tick_ms);

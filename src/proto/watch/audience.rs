@@ -15,9 +15,9 @@ const EVENT_RETENTION_MS: u64 = 60_000;
 /// without a reset.
 pub const LINGER_MS: u64 = 15_000;
 
-/// The maximum number of prefixes retained without a client, which take about 20 MiB. At this
-/// limit, a prefix is dropped as soon as its last client leaves, so that client gets a reset if it
-/// reconnects.
+/// The maximum number of prefixes that are retained without a client. That many take about 20 MiB.
+/// Any further prefix is dropped as soon as its last client leaves, so that client gets a reset if
+/// it reconnects.
 const LINGERING_PREFIXES_MAX: usize = 16_384;
 
 /// The next message for a client, with the event number that the client then passes as

@@ -102,8 +102,8 @@ impl Feed {
         self.first_position += 1;
     }
 
-    /// Returns the keys after `cursor`, the cursor for the next poll, and whether the poller may
-    /// have missed keys.
+    /// Returns up to `PAGE_KEYS_MAX` keys after `cursor`, the cursor for the next poll, and whether
+    /// the poller may have missed keys.
     pub fn poll(
         &mut self,
         poller: NodeId,

@@ -70,8 +70,8 @@ pub fn key_for_idempotent_append(idempotency_key: &[u8], operation_id: &[u8]) ->
         .map(u128::from_be_bytes)
         .filter(|bits| format_uuid(*bits, 7).replace('-', "") == hex_digits);
 
-    // A version 7 UUID is kept as the start of the key, so that the key sorts by time. The hash
-    // suffix prevents two callers who choose the same UUID from overwriting each other's values.
+    // If the idempotency key is a version 7 UUID, start the result with it, so that the result
+    // sorts by time. The hash suffix keeps apart two callers who choose the same UUID.
     match uuid {
         Some(bits) => format!(
             "{}-{}",

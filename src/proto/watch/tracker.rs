@@ -3,7 +3,8 @@
 //! their cached state.
 //!
 //! The tracker polls each owner for the keys that have changed there. It does no I/O: its caller,
-//! the driver, sends the polls and performs the reads.
+//! the driver, sends the polls and performs the reads. A response has a *gap* if it may omit
+//! changes.
 //!
 //! An acknowledged write is stored on W (the write quorum) of a partition's N owners. So while at
 //! least N − W + 1 owners respond without gaps, one of them reports the write. The tracker then

@@ -188,7 +188,7 @@ impl Cluster {
         is_majority_up
     }
 
-    /// Subscribes to changes in the status of any peer, including whether the peer serves.
+    /// Subscribes to changes in the status of any peer, including whether it serves requests.
     pub fn peer_status_changes(&self) -> watch::Receiver<Arc<PeerStatuses>> {
         self.peer_status.subscribe()
     }
@@ -209,7 +209,8 @@ impl Cluster {
         self.local_report.lock().load
     }
 
-    /// The codes of the alarms that are about this node.
+    /// The codes of the alarms about this node, plus the impaired flag if other nodes should take
+    /// over its work.
     pub fn local_alarms(&self) -> CodeSet {
         let alarms = self.local_report.lock().alarms;
         if self.is_impaired() {

@@ -20,8 +20,8 @@ pub enum NoResponse {
 
 pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// One of the multiplexed channels to a peer. A request never waits behind requests on another
-/// lane.
+/// A class of traffic to a peer. Each lane has its own connection, so a request never waits behind
+/// requests on another lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// Requests that a client waits for.

@@ -12,7 +12,8 @@ use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::restore_marker;
 
-/// A requested bucket definition. An unset option keeps its current value, or gets the default.
+/// A requested bucket definition. An unset option keeps its current value, or gets the default in a
+/// new bucket. As an exception, changing `n` resets an unset `r` or `w` to a majority.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BucketOptions {
     pub kind: Option<Kind>,
@@ -70,8 +71,8 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // A caller with a `base_state` already makes conditional changes and handles conflicts
-        // itself, so it needs no retries by `Self::edit`.
+        // If `base_state` is set, the caller's commands are already conditional on that state, and
+        // the caller handles conflicts itself. So skip the retry loop of `Self::edit`.
         if caller.base_state.is_some() {
             self.raft.catch_up().await?;
             return self.try_put_bucket(caller, name, options).await;

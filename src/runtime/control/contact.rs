@@ -20,9 +20,9 @@ use ringfort_proto::access::scope::Need;
 /// A node refuses operator and admin actions if its last contact with the Raft group is older than
 /// this. So a revoked token can perform those actions for at most this long.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(2);
-/// How long an operator's or admin's request waits for contact. A leader election takes about this
-/// long, so an election rarely makes a request fail. A refused client still gets its response
-/// within two seconds.
+/// How long an operator's or admin's request normally waits for contact. This covers a typical
+/// leader election, yet lets a refused client get its response within two seconds. The wait is
+/// extended while large Raft log entries are arriving.
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the request is admitted without recent contact with the Raft group.

@@ -60,8 +60,8 @@ impl View {
     /// Builds the successor of this view. If the change does not affect data requests,
     /// `required_index` stays the same, so that peers need not wait for the change.
     ///
-    /// Such a wait could last until the next election, if the Raft leader dies after telling only
-    /// this node that the change is committed.
+    /// That wait can be long. If the Raft leader dies after telling only this node that the change
+    /// is committed, peers learn of it only after the next election.
     pub fn successor(&self, index: u64, state: Arc<State>) -> Self {
         // Make the comparison below ignore the parts that do not affect data requests, by copying
         // them from the new state.
@@ -189,9 +189,10 @@ impl View {
     /// Returns the namespace of an `Idempotency-Key`. It consists of the bucket and the key that is
     /// written.
     ///
-    /// The bucket is identified by the hash of its name, so that a linked cluster recognises a
-    /// retry. Older buckets, which are not in `name_hashes`, keep using their id. If their
-    /// namespace changed, a retried write would look new and apply twice.
+    /// The bucket is identified by the hash of its name, which is the same at a second site, so
+    /// that site recognises a retry too. Older buckets, which are not in `name_hashes`, are still
+    /// identified by id. Changing their namespace would make a retried write look new, and apply
+    /// twice.
     pub fn idempotency_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name_hash) => [&name_hash.to_le_bytes(), key.user_key()].concat(),

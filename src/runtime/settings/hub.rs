@@ -12,8 +12,8 @@ use ringfort_proto::hub::address::HubAddress;
 use ringfort_proto::hub::window::Window;
 
 const DEFAULT_CHECK_IN_INTERVAL: Duration = Duration::from_secs(15 * 60);
-/// Replaces `DEFAULT_CHECK_IN_INTERVAL` if `hub_url` names no server. A check-in then consists of
-/// mailing the status report and fetching the list of releases.
+/// The default check-in interval if `hub_url` names no server. A check-in then fetches the list of
+/// releases, and mails the status report if `hub_url` is a mail address.
 const DEFAULT_INTERVAL_WITHOUT_HUB: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Clone, Default)]

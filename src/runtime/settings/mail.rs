@@ -30,8 +30,9 @@ pub struct MailOptions {
     /// The trusted certificate authorities, as PEM text or a file name. `None` uses the system's
     /// trust store.
     pub authorities: Option<String>,
-    /// Whether this machine ignores the cluster's `mail_ca`, with which an admin could impersonate
-    /// the relay and steal the password in this machine's `mail_password_file`.
+    /// Whether this machine ignores the cluster's `mail_ca` because it has its own
+    /// `mail_password_file`. An admin could otherwise set `mail_ca` to impersonate the relay and
+    /// steal that password.
     ignores_cluster_ca: bool,
     /// Whether to send a mail each Monday even if nothing is wrong. A missing weekly mail then
     /// shows that sending is broken.

@@ -80,12 +80,12 @@ pub fn passwords_to_drop(
     dropped_settings
 }
 
-/// Whether the mail password must be removed along with `changes`. Unless `changes` includes the
-/// password itself, it is removed if the mail server is replaced or unset.
-///
-/// It is also removed if anyone but the machine's owner changes `mail_ca` or sets the first mail
-/// server. The latter counts because the password may already be in use with a server from a
-/// machine's configuration file.
+/// Whether the mail password must be removed along with `changes`. It is kept if `changes` includes
+/// the password. Otherwise it is removed in these cases:
+/// - The stored mail server is replaced or unset.
+/// - Anyone but the machine's owner gives `mail_ca` a new value.
+/// - Anyone but the machine's owner stores the first mail server. The password may be meant for a
+///   server in a machine's configuration file.
 fn drops_mail_password(
     settings: &Settings,
     changes: &SettingChanges,

@@ -59,8 +59,8 @@ pub struct SettingsView {
 /// The side effects of changing settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChangeEffects {
-    /// Whether a stored password was removed, and must be set again. This happens when its server's
-    /// address or certificate authority changes.
+    /// Whether a stored password was removed, because the change could have sent it to a different
+    /// server. The password must then be set again.
     pub was_password_dropped: bool,
 }
 
@@ -242,7 +242,8 @@ impl Configuration {
         })
     }
 
-    /// Validates a value, and returns it in its stored form.
+    /// Checks that `caller` may set `key` to `value`, and returns the value in its stored form.
+    /// Returns `None` for an empty value, which removes the setting.
     async fn validate(
         &self,
         caller: &Caller,

@@ -47,9 +47,9 @@ impl WebSettings {
         self.url.as_deref()?.split('/').nth(2).map(without_port)
     }
 
-    /// Checks that the pages and the console have the same scheme and host, but different ports.
+    /// If both URLs are set, checks that they have the same scheme and host, but different ports.
     /// The shared host lets the pages receive the console's sign-in cookie. The different port
-    /// makes them a separate origin, so their scripts cannot access the console.
+    /// makes the pages a separate origin, so their scripts cannot access the console.
     pub fn check_urls(&self) -> Result<(), &'static str> {
         let origin_of = |url: &String| {
             Vec::from_iter(url.split('/').take(3))

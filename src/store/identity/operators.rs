@@ -63,7 +63,7 @@ pub fn write(dir: &Path, operators: &Operators) -> Result<(), IdentityError> {
     result.map_err(|source| IdentityError::Io { path, source })
 }
 
-/// Returns `None` if there is no file. Fails if other users could read or write it.
+/// Returns `None` if there is no file. Fails if other system users could read or write it.
 pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
     let path = dir.join(FILE_NAME);
     if let Err(error) = fs::symlink_metadata(&path)

@@ -59,7 +59,8 @@ pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerCredentials, Ide
     })
 }
 
-/// Fails if a file that the node needs to start is missing or damaged. Changes nothing.
+/// Checks, without changing anything, that the node's key and the authority's certificate can be
+/// parsed. The node's own certificate only has to be readable, because `read` can reissue it.
 pub fn check_files(dir: &Path) -> Result<(), IdentityError> {
     // Permissions are not checked here, because startup tightens permissions that are too wide.
     let read_file = |name| identity::read_text(&dir.join(name), Privacy::Public);

@@ -8,8 +8,9 @@
 //!   points to bytes that a crash can lose.
 //! - A chunk file is deleted only when no snapshot holds it, and the removal of its last pointer
 //!   has been flushed.
-//! - A large object may also stay in the tree. The garbage collector in [`collect`] moves it to a
-//!   chunk file later. The collector also frees the space of replaced and deleted objects.
+//! - The garbage collector in [`collect`] frees the space of replaced and deleted objects. It also
+//!   moves large objects that were left in the tree, for example after a failed append, to chunk
+//!   files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -66,8 +67,9 @@ struct ChunkWriter {
 #[derive(Default)]
 struct BucketGarbage {
     garbage_bytes: u64,
-    /// Whether `garbage_bytes` is reliable. If false, the bucket needs a garbage collection. The
-    /// flag starts as false, and is cleared if reading a replaced entry or appending a chunk fails.
+    /// Whether `garbage_bytes` is reliable. If false, the bucket needs a garbage collection. Set
+    /// when a collection begins, and cleared if reading a replaced entry or appending a chunk
+    /// fails.
     is_measured: bool,
 }
 

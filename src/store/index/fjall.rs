@@ -136,8 +136,8 @@ impl FjallIndex {
         Ok(index)
     }
 
-    /// Opens an existing index, and fails with `Corrupt` if it is missing. An error changes no
-    /// stored value.
+    /// Opens an existing index, and fails with `Corrupt` if it is missing. A failed open leaves the
+    /// stored values unchanged.
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
         Self::open_with_cache(dir, settings::cache_bytes(cgroup::usable_memory_bytes()))
     }
@@ -624,9 +624,8 @@ impl Index for FjallIndex {
         total_file_bytes(self.views.current().tables())
     }
 
-    /// Asks the engine for its current files. The published view is not used for this, because it
-    /// can lag and name a manifest that the engine has just deleted. This call may wait for the
-    /// tree's lock.
+    /// Reads the list of files from the tree itself, so it may wait for the tree's lock. The
+    /// manifest version cached in `views` can lag, and name a file that was just deleted.
     fn files(&self) -> Vec<PathBuf> {
         let _reopen_lock = self.database.lock();
         let version = self.views.current().tree.current_version();

@@ -27,13 +27,13 @@ const LAST_LEVEL: u8 = 6;
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's default for the number of tables at which level 0 is compacted.
 const LEVEL_0_TABLES_MAX: usize = 4;
-/// Level 0 is merged into itself, not into the next level, while it is smaller than
-/// `input size of a merge into the next level / LEVEL_0_SHARE_DIVISOR`.
+/// Level 0 is merged into itself if a merge into the next level would have an input more than this
+/// many times the size of level 0.
 const LEVEL_0_SHARE_DIVISOR: u64 = 8;
 /// Level 0 is merged into itself only while it is also smaller than this.
 const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
-/// The input size above which Ringfort avoids a merge, if it has an alternative. This does not
-/// apply to the merges that the engine plans.
+/// Ringfort avoids starting a merge with a larger input than this, if it has an alternative. Merges
+/// that the engine plans are not limited.
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// During a long merge, a helper thread flushes the sealed memtables at this interval.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(500);
@@ -167,8 +167,8 @@ impl Levels {
             return self.drain_level_0(total_file_bytes(&level_0_tables));
         }
 
-        // Level 0 is at its limit, which blocks all writes. So understate its size as 0, to attempt
-        // the merge even if disk space seems short. If the merge fails, the index fails.
+        // Level 0 is at its limit, which blocks all writes. So pass a size of 0, to attempt the
+        // merge even if disk space seems short. If space does run out, that is now an error.
         match self.drain_level_0(0)? {
             CompactionOutcome::NoDiskSpace => {
                 Err(io::Error::from(io::ErrorKind::StorageFull).into())
@@ -184,8 +184,8 @@ impl Levels {
     }
 
     /// Merges level 0 into the next used level, or into the last level if none is used. If that
-    /// merge would be too large, prefers the empty level just above. Tables that are flushed
-    /// meanwhile stay in level 0.
+    /// merge would be too large, the output goes one level higher instead, provided that an empty
+    /// level can be spared. Tables that are flushed meanwhile stay in level 0.
     pub(super) fn drain_level_0(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.level_tables(0).is_empty() {
             return Ok(CompactionOutcome::NothingToDo);
@@ -193,8 +193,8 @@ impl Levels {
 
         let next_used_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
         let merged_bytes = live_bytes + total_file_bytes(&self.level_tables(next_used_level));
-        // If `next_used_level <= 2`, there is no empty level to spare, because `rewrite_table`
-        // needs one.
+        // `rewrite_table` needs one empty level. If the next used level is 1 or 2, none can be
+        // spared, so merge into that level whatever the size.
         if next_used_level <= 2
             || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
         {

@@ -2,7 +2,8 @@
 //! 0.4.0. Those releases did not split the Bloom filter and the block index of a table into small
 //! blocks ("partitions").
 //!
-//! Ordinary repairs, outside this module, handle the other differences of those releases:
+//! Other outdated data from those releases needs no migration, because routine maintenance updates
+//! it:
 //!
 //! - A peer certificate without the node's name is reissued.
 //! - Outdated Merkle trees are rebuilt.

@@ -20,8 +20,8 @@ const CHECKSUM_TAG: &[u8] = b"position";
 pub struct IndexPosition {
     /// The number of the first commit group that may be missing from the tables.
     pub next_group: u64,
-    /// The manifest version, at the last checkpoint, of the separate LSM tree that holds the
-    /// secondary indexes. If the version on disk is lower, that tree is an older copy.
+    /// The secondary indexes are in a separate LSM tree. This is that tree's manifest version at
+    /// the last checkpoint. If the version on disk is lower, that tree is an older copy.
     pub fields_manifest_version: u64,
 }
 
@@ -30,8 +30,8 @@ impl IndexPosition {
         codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, &self)
     }
 
-    /// Decodes the position in `entry`. Returns `None` if the tree has a later change, which makes
-    /// the position outdated.
+    /// Decodes the position in `entry`. Returns `None` if the entry is missing or damaged, or if a
+    /// later change to the tree has made it outdated.
     pub(super) fn decode_if_current(
         entry: Option<InternalValue>,
         last_seqno: Option<SeqNo>,

@@ -35,8 +35,8 @@ struct Garbage {
     tombstone_bytes: u64,
 }
 
-/// Whether there is enough new garbage to start a pass. Half the share that [`GARBAGE_DIVISOR`]
-/// sets is enough: garbage is spread unevenly, so some tables may already have the full share.
+/// Whether there is enough new garbage to start a pass. The index as a whole needs only half the
+/// garbage ratio at which a table is rewritten, because garbage is spread unevenly over the tables.
 pub(super) fn is_worth_measuring(garbage_bytes: u64, index_bytes: u64) -> bool {
     garbage_bytes >= GARBAGE_BYTES_MIN.max(index_bytes / GARBAGE_DIVISOR / 2)
 }
@@ -145,8 +145,9 @@ impl ReclaimPass {
             self.garbage_of(table).value_bytes * self.garbage_divisor >= table.metadata.file_size
         });
 
-        // Level 0 must be merged into a lower level before the first rewrite. The garbage must be
-        // large enough to justify that merge too.
+        // Before the first rewrite, level 0 must be merged into a lower level. To allow for that
+        // cost, compare the garbage with the whole index (up to `MERGE_BYTES_MAX`), not just with
+        // the chosen tables.
         if !self.is_worth_rewriting(
             total_file_bytes(&tables) - self.live_bytes(&tables),
             total_bytes.min(MERGE_BYTES_MAX),

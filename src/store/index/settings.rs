@@ -23,8 +23,8 @@ const CACHE_BYTES_MIN: u64 = 16 << 20;
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// No memtable reaches this size, so fjall never rotates one. The index rotates memtables itself.
 const UNREACHABLE_MEMTABLE_BYTES: u64 = 1 << 40;
-/// The directory of the *template*: a temporary, empty database from which the current settings are
-/// copied.
+/// The directory of a temporary, empty database with the current settings. Its metadata files are
+/// moved into the index, to repair the index or to update its settings.
 pub(super) const TEMPLATE_DIR: &str = "template";
 const LOCK_FILE: &str = "lock";
 
@@ -38,9 +38,10 @@ pub(super) fn cache_bytes(memory_bytes: Option<u64>) -> u64 {
 
 /// The options of the index's keyspace (fjall's term for a tree).
 ///
-/// Bloom filters and block indexes are partitioned into small blocks. Otherwise one could reach
-/// 3 MB, too large for a shard of the block cache, and every lookup would reread it from the file.
-/// This includes level 0, whose tables can move to deeper levels without being rewritten.
+/// Bloom filters and block indexes are partitioned into small blocks. An unpartitioned filter or
+/// index could reach 3 MB, too large for a shard of the block cache, so every lookup would reread
+/// it from the file. Level 0 is partitioned too, because its tables can move to deeper levels
+/// without being rewritten.
 pub(super) fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(UNREACHABLE_MEMTABLE_BYTES)
@@ -58,8 +59,8 @@ pub(super) fn recreate_engine_files(dir: &Path) -> io::Result<()> {
         fs::remove_dir_all(dir.join(KEYSPACE_NAMES_DIR))?;
     }
 
-    // Restore `KEYSPACE_NAMES_DIR` last. Without that directory fjall would delete the keyspace, so
-    // the index refuses to open, and an interrupted repair is repeated.
+    // Restore `KEYSPACE_NAMES_DIR` last, so that an interrupted repair is repeated. The index
+    // refuses to open without that directory, because fjall would then delete the keyspace.
     for name in [LOCK_FILE, VERSION_FILE, KEYSPACE_NAMES_DIR] {
         let path = dir.join(name);
         fs::rename(template_dir.join(name), &path)?;

@@ -1,6 +1,6 @@
 //! A snapshot of the storage index's LSM tree. It can read keys and ranges, and list the entries
-//! that changed since a sequence number. A listing skips the memtables and tables that hold no such
-//! entry (ADR 58).
+//! that changed since a sequence number. The listing skips every memtable and table that has only
+//! older entries (see ADR 58).
 
 use std::sync::Arc;
 
@@ -12,7 +12,8 @@ use crate::index::view::View;
 use crate::index::{END_OF_KEYS, IndexError, ScanVisitor};
 use crate::journal::writer::RecordBytes;
 
-/// To report its progress, a listing returns one in this many entries of a table even if unchanged.
+/// A listing also returns every Nth entry of a table, changed or not. The caller can thus stop at a
+/// deadline even in a long stretch of unchanged entries.
 const ENTRIES_PER_PROGRESS: usize = 4096;
 
 type Source = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + Send>;
@@ -75,8 +76,9 @@ impl TreeSnapshot {
             .map(|entry| entry.value.into()))
     }
 
-    /// Lists the entries whose sequence number is at least `since`. The snapshot must outlive the
-    /// listing, which opens the table files one after the other.
+    /// Lists the entries whose sequence number is at least `since`, plus a sample of unchanged
+    /// keys. The snapshot must outlive the listing, because the listing opens the table files
+    /// lazily.
     pub(crate) fn changes_since(&self, since: SeqNo) -> ChangeListing {
         // A memtable's iterator borrows the memtable, so copy the entries. That copies no large
         // value, because values are reference-counted.
@@ -131,8 +133,8 @@ pub struct ChangeListing {
 
 pub struct ListedEntry {
     pub key: RecordBytes,
-    /// The sequence number and the new object. `None` if the key is unchanged or was removed from
-    /// the index. Such an entry only reports progress, so that the caller can stop at a deadline.
+    /// The sequence number and the new object, or `None` if the key is unchanged or was removed
+    /// from the index. An entry with `None` only tells the caller how far the listing has got.
     pub change: Option<(u64, RecordBytes)>,
 }
 

@@ -1,6 +1,6 @@
-//! Compares the file of an LSM table with its checksum in the manifest (the list of tables). A scan
-//! of the keys could miss damage on disk: a scan does not read the Bloom filters, and may be served
-//! from the block cache or the kernel's page cache.
+//! Verifies the file of an LSM table against its checksum in the manifest (the list of tables).
+//! Scanning the keys would not be enough to find damage on disk: a scan skips the Bloom filters,
+//! and may be served from the block cache or the kernel's page cache.
 
 use std::fs::File;
 use std::io;

@@ -1,6 +1,6 @@
-//! Forwards the `log` output of the storage engine (fjall and lsm-tree) to `tracing`, and records
-//! its first error. After a failure, calls to the engine return a bare "poisoned" error, and the
-//! cause appears only in its log.
+//! Forwards the warnings and errors of the storage engine (fjall and lsm-tree) from `log` to
+//! `tracing`. Also records the first error, because after a failure the engine's calls return only
+//! a "poisoned" error that omits the cause.
 
 use std::collections::BTreeMap;
 use std::sync::Once;

@@ -31,9 +31,9 @@ pub(super) enum FillMethod {
     /// cache the file in large folios (runs of pages). Each sync would then write a whole folio,
     /// which quadrupled the bytes written in a measurement.
     Pages,
-    /// Zeros are written in folio-sized pieces, which halves the CPU time to create a segment, and
-    /// is as fast as reusing old segment files. This suits a busy journal, whose groups fill whole
-    /// folios anyway.
+    /// Zeros are written in folio-sized pieces. This suits a busy journal, whose groups fill whole
+    /// folios anyway. It takes half the CPU time of `Pages`, and is as fast as reusing an old
+    /// segment file.
     Folios,
     /// The blocks are only reserved, and no zeros are written. This suits large groups: writing
     /// zeros first would double the bytes written, and would barely speed up their syncs.
@@ -93,8 +93,9 @@ pub struct Log<D: Disk> {
 pub(super) struct PendingWrites {
     /// The bytes from the write position up to this offset hold a torn group, and must be zeroed.
     pub(super) zero_end_offset: u64,
-    /// The current segment's bytes up to the end of the last group, if recovery found an unclean
-    /// shutdown. They are written again, because they may be only in the page cache.
+    /// After an unclean shutdown, the current segment's content up to the end of its last group.
+    /// Empty otherwise. It is rewritten because recovery may have read it from the page cache, and
+    /// it may not be on disk yet.
     pub(super) bytes_to_rewrite: Vec<u8>,
     /// The superblock as recovery read it. `Some` if the superblock's file has yet to be rewritten
     /// after opening (see `superblock::write_after_open`).

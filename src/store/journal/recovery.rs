@@ -23,7 +23,7 @@ use ringfort_base::id::{ClusterId, NodeId};
 pub struct JournalIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// The generation is 0 for a new node, and rises each time an operator accepts a data loss.
+    /// Starts at 0, and rises each time a repair or a disaster recovery replaces the journal.
     pub generation: u64,
     /// The journal's random id. Every segment and group carries it.
     pub journal_id: u64,
@@ -399,8 +399,9 @@ impl<D: Disk> SegmentScan<'_, D> {
             .then_some(group)
     }
 
-    /// Whether a segment exists and is not a preallocated spare. Only an empty last segment counts
-    /// as a spare. Any other segment can be empty too, if a recovery truncated its first group.
+    /// Whether a segment exists and is not a preallocated spare. An empty segment is a spare only
+    /// if it is the last one. An earlier segment can be empty because a recovery truncated its
+    /// first group.
     fn was_in_use(&self, number: u64) -> Result<bool, JournalError> {
         if !self.segment_numbers.contains(&number) {
             return Ok(false);

@@ -30,7 +30,7 @@ pub struct Superblock {
     pub sequence: u64,
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Rises each time an operator accepts a data loss.
+    /// Rises each time a repair or a disaster recovery replaces the journal.
     pub generation: u64,
     /// The journal's random id. Every segment and group carries it.
     pub tag: u64,
@@ -93,8 +93,8 @@ pub fn write<F: DiskFile>(
     Ok(())
 }
 
-/// Like [`write()`], for a file that was just opened, whose slots may differ or include a damaged
-/// one. At least one slot is always intact. The call may be retried after `NoSpace`.
+/// Like [`write()`], for a file that was just opened. Its slots may differ, or one may be damaged.
+/// At least one slot stays intact throughout the call, which may be retried after `NoSpace`.
 pub fn write_after_open<F: DiskFile>(
     file: &F,
     stored: &StoredSuperblock,

@@ -103,8 +103,8 @@ pub struct Page {
     /// Whether lines are missing because the segment with the requested position was already
     /// removed.
     pub has_missed_lines: bool,
-    /// How far the read got in time, or 0. For `read_page`, this is the timestamp of the last line
-    /// scanned or skipped. For a full page of `read_newest`, it is the page's lowest timestamp.
+    /// The timestamp of the last line that the read scanned or skipped, or 0 if there was none. For
+    /// a full page of `read_newest`, it is the page's lowest timestamp instead.
     pub reached_timestamp: u64,
     total_bytes: usize,
 }

@@ -39,11 +39,9 @@ use crate::index::{END_OF_KEYS, Index, IndexError};
 const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
-/// Values with at least this many list elements are charged for their index rows.
-///
-/// Until a write is indexed, it stays in the overlay, an in-memory map with a size limit. A value
-/// normally counts against that limit with its own size. A value with this many elements counts
-/// with the cost of its rows instead, if that cost is higher.
+/// A value with at least this many list elements counts against the overlay's size limit with the
+/// cost of its index rows, if that exceeds the value's own size. The *overlay* is the in-memory map
+/// that holds writes until they are indexed.
 const CHARGED_ELEMENTS_MIN: usize = 64;
 /// The base cost of one row against the overlay's limit. At this cost, a full overlay corresponds
 /// to about two million rows, which take seconds to write.

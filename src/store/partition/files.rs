@@ -13,7 +13,8 @@ use crate::partition::Store;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NeededFiles {
-    /// The files of the journal (write-ahead log). Losing one may lose recent and future writes.
+    /// The files of the journal (write-ahead log). If one is missing, a restart may lose recent
+    /// writes, and also those made after the file disappeared.
     pub journal: BTreeSet<PathBuf>,
     /// The files of the index (the LSM tree that stores the objects). Losing one loses older
     /// writes.

@@ -1,6 +1,6 @@
 //! Notifies sinks when change log objects are committed or removed. A sink delivers a bucket's
 //! changes to an external system. Undelivered changes wait in the change log, which is stored as
-//! ordinary objects. Without a sink, a commit costs only one atomic load.
+//! ordinary objects. If there is no sink, this module adds only one atomic load to each commit.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

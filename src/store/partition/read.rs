@@ -118,8 +118,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.decode(key, encoded)
     }
 
-    /// Runs `read`, but fails if the key is in a gap (a key range that the index may have lost) and
-    /// either `read` finds nothing or the gap may hold outdated versions.
+    /// Runs `read`, and fails if its result may be wrong because the key is in a gap: a key range
+    /// that the index may have lost. In a gap, "not found" is always an error. A value is an error
+    /// only if the gap may hold outdated versions.
     ///
     /// A gap is recorded before its keys vanish, and closed after they are restored. Either event
     /// can happen during the read, so the gaps are checked both before and after it.

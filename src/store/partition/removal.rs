@@ -1,6 +1,8 @@
-//! Deletes the data of removed buckets from the index (the LSM tree that stores the objects), page
-//! by page. The deletion bypasses the journal (write-ahead log), so it works on a full disk. It
-//! runs again at every startup until no data is left, so a crash is harmless.
+//! Deletes the data of removed buckets, page by page, from the index: the LSM tree that stores the
+//! objects.
+//!
+//! The deletion bypasses the write-ahead log, so that it works on a full disk. A crash is harmless,
+//! because the deletion runs again at startup if any data is left.
 
 use std::ops::ControlFlow;
 
@@ -18,10 +20,11 @@ const PAGE_KEYS_MAX: usize = 2000;
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// The highest bucket number (the bucket id without its flag bits) among the buckets that have
-    /// data on this node. Reads only in-memory state: the pending writes and each partition's
-    /// summary (its per-bucket totals). A partition whose summary is being rebuilt contributes only
-    /// its pending writes.
+    /// The highest number of any bucket that has data on this node. A bucket's number is its id
+    /// without the flag bits.
+    ///
+    /// This reads only the pending writes and the in-memory summary of each partition. It can
+    /// therefore miss a bucket while a summary is being rebuilt.
     #[expect(
         clippy::disallowed_methods,
         reason = "a maximum does not depend on the order"

@@ -26,10 +26,10 @@ pub(super) struct Replay<'a, D, I> {
     shared: &'a Shared<I>,
     field_indexer: &'a mut Indexer,
     disk: &'a Arc<D>,
-    /// Whether the gaps (key ranges that the index may have lost) have yet to be narrowed by
-    /// comparing the index with the saved summaries (each partition's Merkle trees). The comparison
-    /// waits until the replay reaches the position at which the summaries were saved, because both
-    /// sides must include the same groups.
+    /// Whether the gaps have yet to be narrowed. A gap is a key range that the index may have lost,
+    /// and is narrowed by comparing the index with its saved Merkle trees (the summaries). Both
+    /// must include the same groups, so this waits until the replay reaches the summaries'
+    /// position.
     must_verify_gaps: bool,
     /// A description of each repair that the replay has found necessary.
     repairs: Vec<String>,

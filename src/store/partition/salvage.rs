@@ -29,18 +29,19 @@ pub struct Refill {
     pub object: Option<Object>,
     /// The kind of the key's bucket, which determines how objects merge.
     pub bucket_kind: Kind,
-    /// The lowest purge floor that those replicas had when they read their copies. A partition's
-    /// floor rises with each purge of tombstones. If the local floor is higher, `object` is
-    /// refused, because it may hold a deleted value whose tombstone is purged.
+    /// The lowest purge floor (a counter of the partition's tombstone purges) that those replicas
+    /// had when they read their copies. If the local floor is higher, `object` is refused, because
+    /// it could resurrect a value whose tombstone was purged since.
     pub purge_floor: u64,
     /// Whether those replicas together hold every acknowledged write. If so, `object` replaces the
-    /// local value. A merge could keep a local value that a lost write had deleted.
+    /// local value instead of being merged with it. A merge could resurrect a local value whose
+    /// deletion this node has lost.
     pub has_all_acked_writes: bool,
 }
 
-/// The consecutive intact journal groups (batches of records) that end with the last group applied
-/// to the index. They may begin before the journal's checkpoint. Because no group is missing, a
-/// key's last record in the tail is the version that the index should hold.
+/// The unbroken run of intact journal groups (batches of records) up to the last group that was
+/// applied to the index. It may begin before the journal's checkpoint. No group in it is missing,
+/// so a key's last record in the tail is the version that the index should hold.
 pub(crate) struct JournalTail {
     journal: Salvage,
     group_numbers: std::ops::Range<u64>,
@@ -259,7 +260,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         .map(Some)
     }
 
-    /// Closes each gap, except for its parts in the buckets that are paired with it.
+    /// Closes the given gaps. Each gap is paired with the buckets in which it must stay open.
     ///
     /// All refills must already be durable, and the node must have [switched](Self::renew_actor) to
     /// a new actor (writer id).

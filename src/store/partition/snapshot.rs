@@ -14,7 +14,8 @@ use ringfort_proto::kv::increment::Position;
 use ringfort_proto::kv::key::IndexKey;
 
 pub struct StoreSnapshot {
-    /// For [`Store::scan_snapshot_or_live`](super::Store::scan_snapshot_or_live).
+    /// Scans the snapshot. Pass it to
+    /// [`Store::scan_snapshot_or_live`](super::Store::scan_snapshot_or_live).
     pub scan: SnapshotScan,
     tree: Arc<TreeSnapshot>,
     /// The snapshot has every change below this sequence number.
@@ -49,12 +50,13 @@ impl DiskStore {
     /// Takes a snapshot of all durable objects. The journal must be paused.
     #[expect(clippy::disallowed_methods, reason = "the index sorts the keys")]
     pub fn take_snapshot(&self) -> StoreSnapshot {
-        // Read this number first. Every change below it is then in the index or in the overlay.
+        // Read the sequence number before the data, so that the snapshot includes every change
+        // below it.
         let complete_below = self.shared.index.tree().next_seqno();
         let durable_sequence = self.journal.durable_sequence();
 
-        // Read the overlay (the writes not yet applied to the index) first. A version leaves the
-        // overlay only after it is in the index, so this order misses none.
+        // Read the overlay (the writes not yet applied to the index) before the index. A version
+        // leaves the overlay only after it is in the index, so this order misses none.
         let mut overlay_objects = Vec::new();
         for partition in PartitionId::all() {
             overlay_objects.extend(self.shared.lock(partition).overlay.iter().filter_map(

@@ -35,8 +35,8 @@ use ringfort_proto::kv::object::Object;
 const UNFINISHED_EXTENSION: &str = "rebuild";
 const COMPLETE_EXTENSION: &str = "fresh";
 
-/// An interval of lost writes between two readable writes. The bounds are the timestamps of those
-/// two writes, in wall-clock milliseconds.
+/// A time interval in which writes were lost. Its bounds are the wall-clock timestamps of the
+/// readable writes before and after the loss. A bound is `None` if there is no such write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LossInterval {
     pub after_ms: Option<u64>,
@@ -321,8 +321,8 @@ impl JournalEnd {
 }
 
 /// The first group of the last run of consecutive intact groups. If the index's position is
-/// unknown, only this run is safe to replay. The index may have applied the lost group before the
-/// run, and earlier groups could overwrite its objects with older versions.
+/// unknown, only this run is safe to replay. The index may already hold newer versions from the
+/// lost group that precedes the run, and replaying earlier groups would overwrite them.
 fn start_of_last_run(salvage: &Salvage) -> u64 {
     let mut group_numbers = salvage.groups.keys().rev();
     group_numbers
@@ -381,7 +381,7 @@ fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Swaps in the complete new journal, if there is one. Must be called before anything reads the
-/// journal's directory. Returns the path to which the damaged journal was moved.
+/// journal's directory. Returns the damaged journal's new path if this call moved it.
 pub fn finish_replacement(journal_dir: &Path) -> io::Result<Option<PathBuf>> {
     let new_journal_path = journal_dir.with_extension(COMPLETE_EXTENSION);
     if !new_journal_path.try_exists()? {

@@ -359,7 +359,7 @@ impl<R: BufRead> TableBody<R> {
     /// also meet one of these conditions:
     ///
     /// - It follows the table's first empty line.
-    /// - It looks unusual, because all earlier values are single words.
+    /// - It stands out from a column of single words (see `is_unusual` below).
     /// - It is a row count, such as `(20 rows affected)`.
     fn begins_single_column_footer(&mut self, row: RowInfo) -> io::Result<bool> {
         let is_sentence = |fields: &Fields| non_empty_values(fields).any(|text| text.contains(' '));
@@ -391,7 +391,8 @@ impl<R: BufRead> TableBody<R> {
         Ok(false)
     }
 
-    /// Whether the current row begins a footer. All of these must hold:
+    /// Whether the current row begins a footer. In a table with several columns, all of these must
+    /// hold:
     ///
     /// - The row is a sentence (a single value that contains a space), or follows an empty line.
     /// - This row and all later rows have fewer values than every data row so far.

@@ -96,9 +96,9 @@ impl Sample {
     }
 }
 
-/// Scans the stored rows for a column that the import would remove, because `file_columns` lacks it
-/// and the row is overwritten. `is_replaced` tells which keys are overwritten. With
-/// `is_keyed_by_first_column`, also detects a change of the key column.
+/// Looks for a stored row that would lose a column: the import overwrites the row, and
+/// `file_columns` lacks that column. `is_replaced` tells which keys are overwritten. If
+/// `is_keyed_by_first_column` is set, a change of the key column is reported too.
 ///
 /// Unlike [`Sample::compare`], this works even if the file has few rows, or mostly new keys.
 pub(super) async fn find_lost_column(

@@ -23,8 +23,9 @@ use subheads::Subheadings;
 const TITLE_LINES_MAX: u32 = 30;
 /// The texts that programs write for a missing value, in lower case.
 const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
-/// Typical names of a column that numbers the rows. Ascending numbers under such a name are not
-/// taken for row labels, which are an extra first column that the header does not name.
+/// Typical names of a column that numbers the rows. If the header begins with one of them,
+/// ascending numbers in the first column belong to that name, and do not indicate an unnamed first
+/// column.
 const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
@@ -256,9 +257,9 @@ pub fn find(
             .count()
     });
     let margin_width = margin_widths.min().unwrap_or(0);
-    // Drop the empty columns left of the table, with one exception for compatibility with earlier
-    // releases. In a regular CSV file whose key column the user named, a single such column is
-    // stored under the name "".
+    // Empty columns left of the table are normally dropped. For compatibility with earlier
+    // releases, a single one is kept, under the name "", if the file is a CSV file with a regular
+    // layout and the user named the key column.
     let keeps_margin =
         margin_width == 1 && options.key.is_some() && options.sheet.is_none() && is_regular;
     layout.left_margin_width = if keeps_margin { 0 } else { margin_width };

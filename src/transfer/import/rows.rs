@@ -594,9 +594,11 @@ fn table_entry(
         return Err(width_error(fields.len()));
     }
 
-    // Store values to the right of the last named column, such as remarks, as `column_N`. If the
-    // row's field count differs from the header's, they may instead come from an unquoted
-    // separator, so the row is rejected.
+    // Values to the right of the last named column, such as remarks, are stored as `column_N`. The
+    // row is rejected instead if:
+    // - its field count differs from the header's, which suggests an unquoted separator;
+    // - the table has only one named column, or fewer named columns than such values;
+    // - a column already has that name.
     let unnamed_columns: Vec<_> = (width..fields.len())
         .filter(has_text)
         .map(|index| (index, format!("column_{}", index - left_margin_width + 1)))

@@ -113,8 +113,8 @@ pub struct TextReader<R> {
 }
 
 impl<R: Read> TextReader<R> {
-    /// Chooses the decoder from the first bytes, or fails if they are not text. A byte order mark
-    /// overrides `declared_encoding`.
+    /// Chooses the decoder from the first bytes, or fails if they are binary data or a web page.
+    /// `declared_encoding` is ignored if the file has a byte order mark or looks like UTF-16LE.
     pub fn open(reader: R, declared_encoding: Option<Encoding>) -> io::Result<Self> {
         let mut text_reader = Self {
             reader,

@@ -48,7 +48,8 @@ pub fn damaged_workbook_error(cause: impl Display) -> io::Error {
 }
 
 /// Writes the sheet that `options` names, or by default the first visible sheet with data. Returns
-/// the sheet's name and a note for the import report. Fails if the sheet is missing or empty.
+/// the sheet's name and a note for the import report. Fails if the sheet is missing or empty, or if
+/// the default choice is ambiguous.
 pub fn write_csv(
     file: &File,
     options: &ParseOptions,

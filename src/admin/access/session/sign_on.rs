@@ -43,8 +43,8 @@ pub const CALLBACK_PATH: &str = "/sign-in/oidc/callback";
 /// For throttling, a failed single sign-on counts as a failed sign-in to this account name. No user
 /// can have this name.
 pub(super) const THROTTLE_ACCOUNT: &str = "<sign-on>";
-/// How long a discovery result is reused. Anybody can begin a sign-in, and could flood the provider
-/// with requests if the result were not cached.
+/// How long `SignOn::begin` reuses a discovery result. Anybody can begin a sign-in, so without this
+/// cache anybody could make the node flood the provider with requests.
 const DISCOVERY_TTL: Duration = Duration::from_secs(5);
 /// The maximum number of sign-in requests that wait for the provider at once. Without this limit,
 /// they could exhaust the node's overall request limit and block other clients.
@@ -115,9 +115,9 @@ pub enum SignOnTestError {
     /// The provider's token endpoint fails, or rejects Ringfort's OAuth client credentials.
     #[error("{reason}")]
     TokenEndpoint { reason: String },
-    /// The provider rejects Ringfort as an OAuth client, but the settings may still be right. The
-    /// cause may be the placeholder redirect URI that the test sends until a sign-in has supplied a
-    /// real one.
+    /// The provider rejects Ringfort as an OAuth client, but the settings may be right. No sign-in
+    /// has supplied the real redirect URI yet, so the test sent a placeholder, which may be what
+    /// the provider rejects.
     #[error(
         "{reason}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
     )]

@@ -14,10 +14,9 @@ impl Process {
     /// Ends a call that failed with an HTTP status. Typically, the app's code sent a request and
     /// did not catch the error response.
     pub(super) fn fail_on_error_response(&mut self, call_number: u64, status: u16) {
-        // A status other than 500 means that a dependency failed, which is not the app's fault. If
-        // this call has recorded no such failure, another call received the error response, and
-        // both calls awaited the same promise. In that case, use the process's latest dependency
-        // failure.
+        // A status other than 500 means that a dependency failed, which is not the app's fault.
+        // This call may have no record of that failure, because it awaited a promise that another
+        // call created. It then takes the process's latest dependency failure.
         if status != 500
             && let Some(open_call) = self.open_calls.get_mut(&call_number)
             && open_call.dependency_failure.is_none()

@@ -110,9 +110,9 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
     cluster.close();
 }
 
-/// A node that has lost its votes must find the lowest term in which it cannot have voted. The
-/// terms of a majority are not enough for that. The node may have voted for the remaining voter, in
-/// a term that no other voter has seen.
+/// A node that has lost its votes must find the lowest term in which it cannot have voted. Asking
+/// only a majority is not enough: it may have voted for a candidate outside that majority, in a
+/// term that only the candidate knows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lowest_safe_term_needs_a_response_from_every_other_voter() {
     let cluster = Cluster::with_nodes(3).await;

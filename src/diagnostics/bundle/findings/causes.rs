@@ -17,16 +17,17 @@ use ringfort_observe::outcomes::{SeriesKind, SeriesResult};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 
-/// An error without an alarm counts as a current problem if it has occurred at least this often.
+/// An error without an alarm is reported as a problem only if it has occurred at least this often.
 const ERROR_OCCURRENCES_MIN: u64 = 3;
-/// An error without an alarm counts as a current problem only if it last occurred within this many
-/// seconds.
+/// An error without an alarm is reported as a current problem only if it last occurred within this
+/// many seconds.
 const ERROR_AGE_S_MAX: u64 = 120;
 /// The maximum number of errors that one finding shows, most frequent first. The full list can be
 /// long, because errors that quote a time or an address all count as different.
 const ERRORS_SHOWN_MAX: usize = 5;
 /// An app error is attributed to an external server's error only if their last occurrences are at
-/// most this many seconds apart.
+/// most this many seconds apart. A server counts as recovered once its last error is older than
+/// this.
 const RELATED_ERROR_GAP_S_MAX: u64 = 10;
 /// The tolerance for comparing the start times of alarms and lasting changes. Unless a change is
 /// recent, its start is known only to within five minutes.
@@ -108,9 +109,8 @@ pub(super) fn correlate(
 /// Reports external servers that were failing and have recovered. The app's alarms usually outlast
 /// such a failure, and would otherwise appear with no cause.
 ///
-/// The alarms about an export are moved from `current_findings` to the server's finding, as its
-/// consequences. This requires that the export calls the server, and that the errors of both
-/// stopped at about the same time.
+/// If an export calls such a server and their errors stopped at about the same time, the export's
+/// alarms move from `current_findings` to the consequences of the server's finding.
 fn recovered_server_findings(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -417,8 +417,8 @@ impl LastingChange {
                     .all(|resource| self.affected_resources.contains(resource))
         };
 
-        // These three alarms report failures, so a slowdown does not explain them. They can also
-        // stay raised for a long time, so ignore a change that began long after the alarm.
+        // These alarms report failures, so a slowdown does not explain them. They can stay raised
+        // for a long time, so a change that began much later does not explain them either.
         let is_failure_alarm = matches!(
             code,
             Code::JobsDead | Code::SinkParked | Code::RequestsRefused
@@ -491,9 +491,9 @@ impl LastingChange {
 
     /// Adds this change to the finding of the alarm that explains it.
     fn attach_to(self, alarm: &mut Finding) {
-        // A lasting change records when calls last succeeded, so its suspected causes
-        // (`linked_changes`) are more precise than the alarm's. The first attached change therefore
-        // replaces the alarm's list. Later changes extend it.
+        // Prefer this change's suspected causes (`linked_changes`) to the alarm's. They are more
+        // precise, because a lasting change records when calls last succeeded. Keep the alarm's
+        // list only if another change is already attached.
         if self.change_kind == ChangeKind::Fails && alarm.code.is_some_and(Code::is_about_usage) {
             if alarm.concurrent_changes.is_empty() {
                 alarm.linked_changes.clear();
@@ -568,8 +568,8 @@ fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
     Some(sink.get("failure")?.as_str()?.to_owned())
 }
 
-/// Describes the hot key in the change's bucket, if any. A hot key receives more than half of the
-/// sampled requests.
+/// Describes the hot key of the change's bucket, if it could explain the change. A key is hot if it
+/// has at least 500 requests, and more than all other busy keys of the bucket together.
 fn describe_hot_key(documents: &Documents, change: &Value) -> Option<String> {
     let busiest_keys = document_items(documents, "requests", "/busiest")
         .iter()

@@ -122,7 +122,8 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
 }
 
 fn write_snapshot(state: &HandlerState, header: &SnapshotHeader) {
-    // The file cannot grow, so writes beyond its last slot fail.
+    // Each snapshot takes the next slot of the buffer. The buffer cannot grow, so once all slots
+    // are used, the writes simply fail.
     let slot_offset = u64::from(state.next_slot.fetch_add(1, Ordering::Relaxed)) * SLOT_BYTES;
     let write_to_slot = |source: *const c_void, byte_count: usize, offset: u64| {
         // SAFETY: only the kernel reads `source`, and it refuses an unreadable address.

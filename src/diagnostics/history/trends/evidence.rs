@@ -35,7 +35,7 @@ const FINDINGS_MAX: usize = 20;
 const RELATED_TRENDS_MAX: usize = 8;
 const OTHER_SERIES_MAX: usize = 3;
 const ERRORS_MAX: usize = 3;
-/// A crash of the app's process counts as evidence only if it occurred at least this often.
+/// A crash of the app's process counts as evidence only if it occurred at least this many times.
 const CRASH_COUNT_MIN: u64 = 3;
 /// A client's writes to a bucket are a suspect only if they began together with the symptom, after
 /// a pause of at least this many seconds.
@@ -82,9 +82,9 @@ impl ClusterEvidence<'_> {
         let mut merged_causes: Vec<(SymptomGroup, Suspects)> = Vec::new();
         for mut cause in causes.into_iter().take(FINDINGS_MAX) {
             let mut suspects = self.select_suspects(&cause, &changes);
-            // After a change to the app, a "not found" result is weak evidence. The new version may
-            // read an optional key that is absent, and then fail for an unrelated reason. So make
-            // the first effect the lead.
+            // If the app has just changed, do not use "not found" results as the lead. The new
+            // version may read an optional key that is absent, and fail for an unrelated reason.
+            // The first effect becomes the lead instead.
             let may_be_harmless_miss =
                 cause.lead.change == ChangeKind::Fails && !cause.lead.series.is_failure();
             if may_be_harmless_miss
@@ -195,8 +195,8 @@ impl ClusterEvidence<'_> {
             self.add_changed_task(lead, &resources, &changes, &mut suspects);
         }
 
-        // An export or an external server that had no calls before the fault is not known to have
-        // worked, so do not claim that a change broke it. Still list the `linked_changes` if nearly
+        // If the export or external server had no calls before the fault, it may never have worked,
+        // so do not claim that a change broke it. Keep only `linked_changes`, and only if nearly
         // all of its calls have failed.
         if lead.is_fault() && lead.series.kind.belongs_to_app() {
             let periods = self
@@ -214,9 +214,9 @@ impl ClusterEvidence<'_> {
         suspects
     }
 
-    /// For reads of missing keys, suspects a change to a scheduled task if writes to the bucket
-    /// stopped at that change. The task may have been refreshing keys that have a TTL, so the
-    /// change can precede the misses by a whole TTL.
+    /// Explains reads of missing keys: adds a change to a scheduled task as a suspect if the
+    /// bucket's writes stopped with that change. The task may have been refreshing keys that have a
+    /// TTL, so the misses can begin a whole TTL after the change.
     fn add_changed_task(
         &self,
         miss_trend: &Trend,
@@ -333,14 +333,14 @@ impl ClusterEvidence<'_> {
         let changed_names =
             Vec::from_iter(changed_resources.iter().map(ToString::to_string)).join(" and of ");
 
-        // Tasks and timers have no outcome counts of their own, so they never appear as symptoms.
-        // Count them as affected if they call an export that fails or is slow.
         let faults = Vec::from_iter(cause.symptoms().filter(|it| it.is_fault()));
         let symptoms = [lead]
             .into_iter()
             .chain(&cause.effects)
             .chain(faults.iter().copied());
         let mut affected = BTreeSet::from_iter(symptoms.filter_map(|it| it.series.component()));
+        // Tasks and timers have no outcome counts of their own, so they never appear as symptoms.
+        // Count them as affected if they call an export that fails or is slow.
         for export in faults
             .iter()
             .filter(|it| it.series.kind == SeriesKind::Export)

@@ -63,9 +63,9 @@ pub struct LastingChange {
     pub shortly_before: Vec<String>,
     #[serde(default)]
     pub impact: Impact,
-    /// Why the change happened, if known. This is either a condition that blocks work, such as a
-    /// hung worker, or an explanation of the result code followed by the resources that the entries
-    /// in `linked` modified. May be empty.
+    /// Why the change happened; empty if unknown. If a condition such as a hung worker blocks work,
+    /// this describes it. Otherwise it explains the result code, and names the resources that were
+    /// modified (see `linked`).
     #[serde(default)]
     pub trigger: String,
     /// The effects of the change on dependent components.

@@ -25,9 +25,9 @@ use ringfort_runtime::worker;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a connection must stay open before its messages count as delivered.
 ///
-/// A load balancer whose server is down closes the connection after some seconds. Just after our
-/// own close, that would look like a confirmation. So no common load balancer timeout may lie
-/// between `HOLD_DURATION` and `HOLD_DURATION + CLOSE_TIMEOUT`.
+/// A load balancer whose server is down closes the connection after a timeout. If that happened
+/// just after we close our half, it would look like a confirmation. So this value is chosen such
+/// that no common timeout lies between `HOLD_DURATION` and `HOLD_DURATION + CLOSE_TIMEOUT`.
 const HOLD_DURATION: Duration = Duration::from_millis(12_500);
 /// After we close our half, the server must close its half within this time to confirm the
 /// messages.

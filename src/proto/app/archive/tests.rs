@@ -1,6 +1,6 @@
-//! Tests the archiving of an app object's idempotency (`once`) keys. The tests run complete method
-//! calls (turns). Two compare-and-set registers simulate the storage: one for the object's row (its
-//! stored value), and one for its archive.
+//! Tests how an app object moves its idempotency (`once`) keys from its stored row to its archive.
+//! The row and the archive are each simulated by a compare-and-set register. A `Turn` is one method
+//! call on the object.
 
 use std::collections::BTreeMap;
 

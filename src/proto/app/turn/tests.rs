@@ -1,6 +1,8 @@
-//! Tests the encoding of an app object's row (its stored value), and the rules for turns (method
-//! calls and timer runs). These rules involve longer time spans than the cluster simulator covers.
-//! A put is a write or job that a method requests, and a backlog consists of undelivered puts.
+//! Tests the encoding of an app object's stored row, and the rules for turns that involve longer
+//! time spans than the cluster simulator covers.
+//!
+//! A *turn* is one method call or timer run of an object. A *put* is a write or a job that a method
+//! requests. The puts that have not been delivered yet form a *backlog*.
 
 use super::{Json, ObjectChange, ObjectRow, Refusal, Trigger, Turn, TurnStep};
 use crate::app::row::REPEATED_FAILURE_ALARM;

@@ -1,5 +1,5 @@
-//! Tests which change log entries a node sends next to a sink (a system that receives a bucket's
-//! changes), and when the node removes an entry.
+//! Tests how a node selects the next change log entries to send to a sink, and when it removes an
+//! entry. A sink is a system that receives a bucket's changes.
 
 use super::*;
 use crate::change_log::entry::{Addressees, HOUR_MS};

@@ -10,7 +10,8 @@ use ringfort_base::id::{NodeId, PartitionId};
 /// The interval between comparisons of a partition that is written constantly. Its Merkle roots
 /// differ even if nothing is wrong, because the owners compute them at different moments.
 pub const BUSY_COMPARISON_INTERVAL_MS: u64 = 10_000;
-/// While the roots keep differing, one in this many comparisons is [`CompareMode::Thorough`].
+/// While a partition is written constantly and its roots keep differing, one in this many
+/// comparisons is [`CompareMode::Thorough`].
 pub const THOROUGH_COMPARISON_PERIOD: u32 = 64;
 /// A comparison that reads at least this many pages of key fingerprints (hashes) is expensive. If
 /// it is aborted or finds nothing to repair, a backoff delays the next comparison.

@@ -22,7 +22,7 @@ pub enum Status {
     Up,
     /// The peer missed a probe and may still refute the suspicion.
     Suspect,
-    /// The peer failed, or no message from it has ever arrived.
+    /// The peer failed, or runs an unsupported release, or no message from it has ever arrived.
     Down,
     /// The peer announced a graceful shutdown. It is still shutting down, or is restarting.
     Leaving,

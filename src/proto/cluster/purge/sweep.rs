@@ -20,10 +20,10 @@ const SLOT_SECONDS: u64 = 600;
 /// bounds. `PAUSE_MS_PER_UNPURGED_ROW` can raise the maximum.
 const PAUSE_MS_MIN: u64 = 10_000;
 const PAUSE_MS_MAX: u64 = 600_000;
-/// The maximum pause is at least this long per row that could not be purged, because every sweep
-/// rereads those rows. At the maximum pause, a partition rereads about 10 rows a second.
+/// The maximum pause is raised to this time multiplied by the number of rows that could not be
+/// purged. Every sweep rereads those rows, and that pause limits the rereads to about 10 a second.
 const PAUSE_MS_PER_UNPURGED_ROW: u64 = 100;
-/// The maximum pause, however many rows are unpurged.
+/// `PAUSE_MS_PER_UNPURGED_ROW` never raises the maximum pause above this limit.
 const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
 /// A section no longer counts as busy once it has had no due rows for this long after a pause.
 const IDLE_AFTER_MS: u64 = 300_000;

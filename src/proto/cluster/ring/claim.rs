@@ -10,9 +10,10 @@
 //! positions one at a time. All nodes compute the same lists, because the algorithm uses only
 //! integer arithmetic and a fixed iteration order.
 //!
-//! Source: Garage computes its layout as a minimum-cost flow (Auvolat et al.,
-//! `doc/optimal_layout_report`). Claim v4 of riak_core places replicas in distinct locations. The
-//! algorithm here first decides how many partitions each node gets, and then which partitions.
+//! The algorithm first decides how many partitions each node gets, and then which ones.
+//!
+//! Prior work: Garage computes its layout as a minimum-cost flow (Auvolat et al.,
+//! `doc/optimal_layout_report`), and claim v4 of riak_core places replicas in distinct locations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,9 +35,8 @@ const LEADING_POSITIONS: usize = 3;
 
 /// The cost of a move: assigning a partition to a node that did not own it.
 const MOVE_COST: u64 = 1;
-/// The cost of exceeding a node's share (the number of partitions that its weight entitles it to).
-/// It exceeds the cost of all moves in one run of `fill_positions` (fewer than 2^10), so balance
-/// takes priority over avoiding moves.
+/// The cost of giving a node more partitions than its weight entitles it to. All moves in one run
+/// of `fill_positions` together cost less than 2^10, so balance takes priority over avoiding moves.
 const OVER_SHARE_COST: u64 = 1 << 20;
 
 /// Computes the preference lists of all partitions. Each list contains every node with a nonzero

@@ -38,7 +38,7 @@ pub struct Candidate {
 /// the same layout at the same version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
-    /// Rises with every change of owners or quorums.
+    /// Rises with every change of a partition's owners, quorums or epoch.
     pub version: u64,
     /// The version at which the last change of owners or quorums began. For example, it is set when
     /// a plan (new owners for all partitions) is committed. Unlike `version`, this field stays the

@@ -1,6 +1,8 @@
 //! A bucket's replication parameters are its replica count N, its read quorum size R and its write
 //! quorum size W. This file computes their effective values. Those can differ from the configured
 //! values when a partition has fewer than N owners, and while the parameters are being changed.
+//!
+//! The *layout* is the versioned table that holds each partition's list of owners.
 
 use std::collections::BTreeSet;
 
@@ -71,8 +73,8 @@ pub struct BucketReplication {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PreviousParams {
     pub params: ReplicationParams,
-    /// The layout version at which the change began. (The layout holds all partitions' owner
-    /// lists.) Lists that were introduced before this version use `params`.
+    /// The layout version at which the change began. Owner lists that were introduced before this
+    /// version use `params`.
     pub before_version: u64,
 }
 

@@ -70,8 +70,10 @@ impl MergeSources {
 
 impl Assignment {
     /// Returns what `node` must merge, with one entry for each list in which it is an unsynced
-    /// owner. The current list comes first. If `node` is synced in the current list, it can be its
-    /// own source for the next list. It then counts as merged once it has adopted the epoch.
+    /// owner. The current list comes first.
+    ///
+    /// A node that is synced in the current list can be one of its own sources for the next list.
+    /// To merge that source, it only needs to adopt the epoch.
     ///
     /// The required number of sources depends on the list:
     /// - For the current list, one synced owner is enough. That owner has all writes that were
@@ -89,9 +91,9 @@ impl Assignment {
             .collect()
     }
 
-    /// Returns the sources for a *refill*, which restores a node that has lost acked data. The
-    /// layout first [marks the node as lost](super::layout::Layout::mark_lost). Before it serves
-    /// again, the node must merge N-W+1 *other* owners, or all other owners if there are fewer.
+    /// Returns the sources for a *refill*, which restores a node that has lost acked data and is
+    /// [marked as lost](super::layout::Layout::mark_lost). Before the node serves again, it must
+    /// merge N-W+1 *other* owners, or all of them if there are fewer.
     ///
     /// One source is not enough, because a write may have been only on this node and W-1 others.
     /// With W = 1, a write that only this node stored cannot be recovered.
@@ -220,9 +222,9 @@ impl Assignment {
             .iter()
             .copied()
             .filter(|&replication| list.quorum_rule(replication).owners.contains(&node));
-        // For the current list, skip the buckets whose only owner is this node. They have no
-        // source, and need none: they were created after the last transition, which would otherwise
-        // have waited for this node to become synced.
+        // For the current list, skip a bucket whose only owner is this node: it has no source. It
+        // needs none, because it was created after the last transition. Had it existed earlier,
+        // that transition would have waited for this node to become synced.
         let owned_buckets = owned_buckets
             .filter(|&replication| is_next_list || list.quorum_rule(replication).owners.len() > 1);
         let requirements = owned_buckets.map(|replication| {

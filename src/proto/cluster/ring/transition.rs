@@ -268,8 +268,8 @@ impl Layout {
     }
 
     /// Lets the cluster continue without `gone_nodes`, which are permanently lost
-    /// (`--accept-loss`). Marks them as unsynced, and forces every partition that cannot make
-    /// progress without them to continue. Returns the forced partitions, which may have lost acked
+    /// (`--accept-loss`), and marks them as unsynced. A partition that is blocked by their loss is
+    /// *forced* to continue without them. Returns the forced partitions, which may have lost acked
     /// writes.
     ///
     /// If the current list of a forced partition no longer covers all acked writes, `gone_nodes`
@@ -534,8 +534,8 @@ impl PreferenceList {
     /// Whether the list can switch to `owners` without a transition. The list must have no lost
     /// owners, and every bucket must keep the same owners and quorum sizes.
     ///
-    /// If a bucket's N, R and W are changing, both the previous and the latest values are checked.
-    /// Otherwise a direct switch could leave that change half done.
+    /// While a bucket's N, R and W are changing, this must hold for both the previous and the
+    /// latest values. Without that rule, a direct switch could leave the change half done.
     fn can_switch_directly(
         &self,
         owners: &[NodeId],

@@ -1,7 +1,9 @@
-//! Which periods the backup chains of one destination have saved, and which chains are damaged.
+//! Records which periods the backup chains of one destination cover, and which chains are damaged.
+//! A *chain* is a full backup (its *base*) followed by increments. A *hole* is a period that no
+//! intact chain covers.
 //!
-//! The files cannot show this. A chain gets no file while nothing changes, so a period without
-//! files may be idle or unsaved.
+//! The backup files alone do not reveal holes. No increment is written while nothing changes, so a
+//! period without files may simply have been idle.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,10 +15,11 @@ use ringfort_base::time::millis;
 
 /// A longer pause between two increments starts a new segment.
 const SEGMENT_PAUSE_MAX: Duration = Duration::from_secs(150);
-/// Older segments are forgotten, and their holes with them.
+/// Beyond this limit the oldest segment is dropped, so the hole after it is no longer reported.
 const SEGMENTS_MAX: usize = 512;
 const DAMAGED_CHAINS_MAX: usize = 16;
-/// If a chain begins this long before the newest saved time, the clock has been set back.
+/// If a new chain begins more than this long before the end of a recorded segment, the clock has
+/// been set back.
 const CLOCK_SETBACK_MIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +45,7 @@ struct Segment {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Damage {
     pub base_name: String,
-    /// The chain restores no time after this one.
+    /// The latest time to which the chain can still be restored.
     pub intact_until_ms: u64,
     pub found_at_ms: u64,
     /// Names the file, for the alarm.
@@ -102,9 +105,11 @@ impl ChainHistory {
         self.damage.iter().find(|it| it.base_name == base_name)
     }
 
-    /// The periods that no intact chain has saved, in order. The start and the end of a hole can
-    /// both be restored. `has_base` tells whether a base still exists, and `interval` is the time
-    /// between two increments.
+    /// Returns the holes in chronological order. A restore is possible to either bound of a hole,
+    /// but not to a time between them. A hole that is still open has the end `u64::MAX`.
+    ///
+    /// `has_base` tells whether the base with the given name still exists. `interval` is the
+    /// regular time between two increments.
     pub fn holes(&self, has_base: impl Fn(&str) -> bool, interval: Duration) -> Vec<Range<u64>> {
         let pause_max_ms = millis(SEGMENT_PAUSE_MAX.max(2 * interval));
         let mut holes = Vec::new();
@@ -173,7 +178,8 @@ mod tests {
         history
     }
 
-    /// The restorable periods of the first hundred minutes, without the chain `gone`.
+    /// The restorable periods of the first hundred minutes. The base named `gone` counts as
+    /// deleted.
     fn periods(history: &ChainHistory, interval_minutes: u64) -> Vec<(u64, u64)> {
         let holes = history.holes(|name| name != "gone", Duration::from_mins(interval_minutes));
         let periods = periods_between(&holes, (0, 100 * MINUTE_MS)).into_iter();

@@ -1,4 +1,5 @@
-//! Tests who extends, ends and replaces a backup chain.
+//! Tests when and by which node a backup chain is extended, ended or replaced. A chain is a full
+//! backup (its base) followed by incremental backups (increments).
 
 use std::time::Duration;
 

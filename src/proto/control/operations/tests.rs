@@ -1,4 +1,5 @@
-//! Tests of the operations that admins have started, and of their stored form.
+//! Tests how the cluster state records and encodes admin operations: issued invites, verified
+//! releases and granted restarts.
 
 use super::{
     AdminOperations, AuditAction, Invite, IssuingAdmin, MIN_RESTART_INTERVAL_MS, NodeId, State, Via,

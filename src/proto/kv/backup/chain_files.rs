@@ -15,8 +15,8 @@
 //! - `SUM` is the first half of the file's SHA-256, in hex.
 //! - `EPOCH` counts how often the clock was set back before the chain began. It is omitted if 0.
 //!
-//! Two valid increments may build on the same file, if a writer failed before it recorded the
-//! first.
+//! Two valid increments can have the same `PREVIOUS`. This happens if a node stores an increment,
+//! but fails before it records that in the cluster's state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -134,7 +134,7 @@ pub struct Gap {
 
 impl ChainFiles {
     /// Parses the file names and sizes in a chain's folder. Returns `None` if the base's checksum
-    /// file is missing. Such a base is an ordinary backup, which need not be a point-in-time
+    /// file is missing, because the backup then starts no chain and may not be a point-in-time
     /// snapshot.
     pub fn parse(listing: &[(String, u64)]) -> Option<Self> {
         let checksums_with = |suffix: &'static str| {

@@ -1,4 +1,5 @@
-//! Examples of each rule of increments. The simulator tests them together.
+//! Tests each rule that decides which keys an incremental backup saves. The simulator tests the
+//! rules in combination.
 
 use super::{ChangedKey, Cursor, Position, RUNS_MAX, Replica, Runs};
 use ringfort_base::id::NodeId;

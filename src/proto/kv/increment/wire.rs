@@ -8,7 +8,8 @@ use crate::kv::wire::{EncodedObject, WireKey};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IncrementRequest {
-    /// Starts to list the node's keys that changed at or after this position.
+    /// Starts to list the node's keys that changed at or after this position. `None` lists all
+    /// keys.
     FirstPage(Option<Position>),
     /// Continues the listing. Each page is sent only once.
     NextPage,

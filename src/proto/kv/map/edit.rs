@@ -57,7 +57,8 @@ impl Field {
         }
     }
 
-    /// Removes the items that `should_remove` selects. A removed total is replaced with a reset.
+    /// Removes the items that hold a value and that `should_remove` selects. A total that an
+    /// earlier write started is replaced with a reset.
     fn remove_items(&mut self, write: &Write<'_>, should_remove: impl Fn(&Item) -> bool) {
         let removed_items: Vec<Item> = self
             .items
@@ -68,9 +69,10 @@ impl Field {
                 (&item.content, item.total_start())
             {
                 // A total that this write started needs no reset, because no other replica has seen
-                // it. Its `AddNote` items must be dropped. Otherwise they would count towards a new
-                // total that a later edit of this patch starts with the same dot.
+                // it.
                 if total_start == write.dot {
+                    // Drop the total's deduplication notes. A later edit in this patch may start a
+                    // new total with the same dot, and the notes would then count towards that one.
                     self.items.retain(|other| {
                         other.dot != write.dot
                             || !matches!(other.content, ItemContent::AddNote { .. })

@@ -189,8 +189,8 @@ impl Field {
     }
 
     /// Returns the first id from `request_id` upwards that no note uses. A request that reuses an
-    /// expired idempotency key with the same body gets the old request's id. Without a new id, it
-    /// would be mistaken for a copy of the old request.
+    /// expired idempotency key with the same body hashes to the old request's id. If it kept that
+    /// id, it would be mistaken for a copy of the old request.
     pub(super) fn unused_request_id(&self, mut request_id: u64) -> u64 {
         while self
             .items
@@ -202,7 +202,9 @@ impl Field {
         request_id
     }
 
-    /// Drops the notes that are no longer needed to detect a duplicate.
+    /// Drops all but the newest `NOTES_MAX` notes. Depending on `policy`, also drops the notes
+    /// whose deduplication record is gone. Notes that prevent an add from counting twice are always
+    /// kept.
     pub(super) fn drop_old_notes(&mut self, dedup_records: &[DedupRecord], policy: AddNotePolicy) {
         let mut note_versions: Vec<(Stamp, Dot)> = Vec::new();
         self.visit_items(&mut |item| {

@@ -24,8 +24,8 @@ pub(super) const KEYED_OPS_MAX: usize = 64;
 /// side may have accepted writes that the other side had not seen.
 pub(super) const MERGED_KEYED_OPS_MAX: usize = KEYED_OPS_MAX + 32;
 
-/// Merges two objects of one key. A merge never drops a concurrent value, so the result may have
-/// more siblings (concurrent values) than a write is allowed to create.
+/// Merges two objects of one key. In a `siblings` bucket, the merge keeps every sibling (concurrent
+/// value), so the result may have more of them than a write is allowed to create.
 pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if a == b {
         return a.clone();
@@ -152,8 +152,9 @@ pub(super) fn has_random_id(record: &DedupRecord) -> bool {
 }
 
 /// Among the records that `is_selected` matches, keeps only those of the latest `limit` operations.
-/// All records of one operation are dropped together. If one copy lost its record while another
-/// kept it, `is_replaced` would wrongly conclude that a client overwrote the value.
+///
+/// All records of one operation are dropped together. Otherwise `is_replaced` could mistake a
+/// dropped duplicate for a value that a client overwrote.
 pub(super) fn retain_latest(
     dedup_records: &mut Vec<DedupRecord>,
     is_selected: fn(&DedupRecord) -> bool,

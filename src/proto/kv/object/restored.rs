@@ -9,7 +9,7 @@ use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Content, Object, Sibling, Stamp};
 
 /// Builds an object with one sibling (concurrent value) for each `Put` in `puts`. In a `map`
-/// bucket, the value must be a JSON object, and becomes the key's mergeable record.
+/// bucket, each value must be a JSON object, and only the last one is kept.
 ///
 /// The siblings get the write ids (dots) 1, 2, … of `actor`. So `actor` must never write to the key
 /// again, because it could reuse one of those ids.

@@ -84,7 +84,7 @@ pub enum Answer {
         response_count: usize,
         needed_count: usize,
     },
-    /// The value was read but could not be settled in time.
+    /// The value could not be settled in time, or the required owner is unavailable.
     NotSettled,
 }
 

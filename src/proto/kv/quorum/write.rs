@@ -32,8 +32,8 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// If the client has been answered, an owner that has not responded this long after the write was
-/// sent gets a hint. This is longer than a slow disk sync.
+/// How long to wait for an owner once the client has been answered, before storing a hint for it.
+/// Counted from when the write was sent. This is longer than a slow disk sync.
 const HINT_AFTER_MS: u64 = 1_000;
 /// How long to wait for an owner while the client is still waiting. This must be longer than a Raft
 /// election, because an owner with an outdated cluster configuration delays the write until a

@@ -3,9 +3,9 @@
 //! (`docs/internals/adr/0040-queues-and-outboxes.md`).
 //!
 //! The outbox is part of the key's *cell*, the state that the replicas agree on through Paxos.
-//! Without it, there would be no safe moment to log a version. A version logged in the accept phase
-//! might never be chosen. A version logged after it is chosen would be missed if the node crashed
-//! in between.
+//! Without the outbox, there would be no safe moment to log a version. A version logged in the
+//! accept phase might never be chosen. A version logged after it is chosen would be missed if the
+//! node crashed in between.
 //!
 //! 1. A write appends its version to the outbox, if the proposer knows of a sink on the bucket.
 //! 2. When Paxos has chosen the write, the writing node answers the client, logs the version, and
@@ -99,9 +99,9 @@ impl Outbox {
         self.0.len() >= VERSIONS_MAX || total_bytes > VALUE_BYTES_MAX
     }
 
-    /// Removes the versions that `trim` lists as logged. Does nothing if `newest_sink`, the
-    /// bucket's newest sink now, was created after they were logged. That sink may not receive
-    /// older log entries.
+    /// Removes the versions that `trim` lists as logged. Does nothing if a sink has been created
+    /// since they were logged, because that sink might never receive those log entries.
+    /// `newest_sink` is the most recently created of the bucket's current sinks.
     pub(crate) fn trim(&mut self, trim: &Trim, newest_sink: Option<SinkId>) {
         if trim.newest_sink >= newest_sink {
             self.0.retain(|version| {

@@ -1,5 +1,6 @@
-//! Defines chunk files and pointers. A chunk is a piece of an uploaded file. Chunks are stored in
-//! append-only files outside the LSM tree, and the tree stores a pointer to each chunk.
+//! Defines chunk files and pointers. A chunk is a piece of an uploaded file. Each chunk is encoded
+//! as an *object* (a stored value with its checksum), and appended to a chunk file outside the LSM
+//! tree. The tree stores only a pointer to it.
 //!
 //! ```text
 //! index/chunks/BUCKET-NUMBER = objects, each with its checksum, back to back
@@ -111,8 +112,10 @@ impl ChunkFile {
         self.size_bytes.load(Ordering::Acquire)
     }
 
-    /// Reads an object. The caller must verify its checksum. File descriptors are not cached,
-    /// because opening the file costs less than copying the bytes.
+    /// Reads an object. The caller must verify its checksum. If the bytes are lost, returns a
+    /// placeholder that fails the checksum.
+    ///
+    /// The file is opened for each read, because that costs less than copying the bytes.
     pub fn read(&self, pointer: Pointer) -> Result<RecordBytes, IndexError> {
         let result = File::open(&self.path).and_then(|mut file| {
             file.seek(SeekFrom::Start(pointer.offset))?;

@@ -135,8 +135,8 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
                 }
                 5..22 => put(&index, &mut model, key_number % 50, fill_byte),
                 22..30 => remove(&index, &mut model, key_number % 50),
-                // Run one garbage collection step. Its moves are performed only before the next
-                // one, so that writes can happen between selecting a chunk and moving it.
+                // Move the chunks that the previous garbage collection step selected, then run the
+                // next step. Writes can thus happen between selecting a chunk and moving it.
                 _ => {
                     let (mut collection, moves) = active_collection
                         .take()

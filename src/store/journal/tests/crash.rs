@@ -20,7 +20,8 @@ const STEP_COUNT: usize = 200;
 
 /// For every nth disk image, the test also cuts the power during recovery.
 const SECOND_POWER_CUT_EVERY: usize = 2;
-/// For every nth disk image, the test also appends groups after recovery.
+/// For every nth disk image, and for every process kill, the test also appends groups after
+/// recovery.
 const WRITE_AFTER_RECOVERY_EVERY: usize = 3;
 
 /// The expected state: which commit groups a recovery may find, and which it must find.

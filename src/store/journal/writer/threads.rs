@@ -26,8 +26,9 @@ use ringfort_base::limits::COMMIT_GROUP_BYTES_MAX;
 use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::alarm::detect::sync_bucket;
 
-/// The longest time that the writer delays a group so that more records share its sync. In a
-/// measurement, with 20 records per group, the sync cost less than handling their requests.
+/// The longest time that the writer delays a group so that more records share its sync. In
+/// measurements with 20 or more records per group, a record's share of the sync cost less than
+/// handling its request.
 const GATHER_DELAY_MAX: Duration = Duration::from_micros(1500);
 
 /// At or above this write rate, new segments are zeroed in larger pieces ([`FillMethod::Folios`]).
@@ -130,11 +131,12 @@ struct Writer<D: Disk, L: CommitListener> {
     /// The number of the last segment that was requested.
     last_requested_segment: u64,
     write_volume: WriteVolume,
-    /// Whether the last [`Log::append_idle_mark`] failed for lack of disk space. If so, it is not
-    /// retried until another group is committed, because each retry would briefly use up all free
-    /// space in trying to create a segment.
+    /// Whether the last [`Log::append_idle_mark`] failed for lack of disk space. If so, it is
+    /// retried only after the next commit. Each attempt tries to create a segment, which briefly
+    /// uses up all free space.
     idle_mark_lacked_space: bool,
-    /// The earliest time for the next idle mark.
+    /// The earliest time for the next idle mark: an empty group, which proves that the group before
+    /// it was written completely.
     next_idle_mark_at: Instant,
     /// Whether the last group was refused for lack of space. Only the first of consecutive refusals
     /// is logged.
@@ -434,9 +436,9 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
         Ok(())
     }
 
-    /// Waits until every pause (see `Journal::pause`) has ended, then publishes the sequence number
-    /// of the last durable record. The final check and the update happen under the queue's lock, so
-    /// no new pause can begin between them.
+    /// Publishes the sequence number of the last durable record. If a snapshot has paused commits
+    /// (`Journal::pause`), first waits until all pauses have ended. The queue's lock keeps a new
+    /// pause from beginning between that wait and the update.
     fn publish_durable_sequence(&self) {
         let mut queue = self.shared.lock();
         while let Some(&(_, deadline)) = queue.pauses.first() {

@@ -62,9 +62,9 @@ impl DueChanges {
         } else if let Some(row) = new_row
             && row.due_second <= row.section.last_due_second(WallTime::now().as_millis())
         {
-            // Add an unchanged row again if it is already due. This write may have aborted a purge
-            // of the key, and the purge sweep may have moved past the row. `take_earliest_added`
-            // reports the re-added row, so the next sweep goes back to it.
+            // This write may have aborted a purge of the key, and the sweep may already be past its
+            // row. So add the row again if it is due: `take_earliest_added` then sends the next
+            // sweep back to it.
             self.0.push((row, true));
         }
     }

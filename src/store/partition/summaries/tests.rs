@@ -1,6 +1,7 @@
-//! Tests that incrementally maintained data matches a fresh scan, using a store on a real disk.
-//! This derived data consists of the summaries (each partition's totals and Merkle trees) and the
-//! due index (the index of tombstones and expiring objects).
+//! Tests that two incrementally maintained structures match a fresh scan of a store on a real disk:
+//!
+//! - the summaries, which hold each partition's totals and Merkle trees;
+//! - the due index, which lists the tombstones and expiring objects.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -10,8 +10,8 @@ const YEAR_RANGE: std::ops::RangeInclusive<i64> = 1900..=2100;
 /// A row of consecutive numbers (1, 2, 3, …) counts as a header if it has at least this many
 /// numbers. For years, two are enough.
 const CONSECUTIVE_NUMBERS_MIN: usize = 5;
-/// If a field of the first row recurs at least this often in its column, it counts as a value and
-/// not as a column name. An example is `DE` at the top of a column of country codes.
+/// A field of the first row that has no `value_pattern` counts as data if it recurs at least this
+/// often in its column. An example is `DE` at the top of a column of country codes.
 const RECURRENCES_MIN: usize = 2;
 /// The minimum length of a hexadecimal id. Such ids mix digits and letters at random, so
 /// [`value_pattern`] treats their letters as digits.
@@ -33,9 +33,12 @@ pub(super) fn has_consecutive_numbers(row: &SampleRow) -> bool {
     is_long_enough && numbers.is_sorted_by(|a, b| a.checked_add(1) == Some(*b))
 }
 
-/// Reduces a field to a pattern that similar values share. Each run of digits becomes `9`, so
-/// `M-0001` becomes `M-9`. A URL becomes `://`, and an email address becomes `@`. Returns `None`
-/// for any other text without digits.
+/// Reduces a field to a pattern that similar values share:
+/// - A URL becomes `://`, and an email address becomes `@`.
+/// - A number such as `-1.5` becomes `9`.
+/// - In other text, each run of digits becomes `9`, so `M-0001` becomes `M-9`.
+///
+/// Returns `None` for any other text without digits.
 fn value_pattern(field: &str) -> Option<String> {
     if let Some(marker) = ["://", "@"]
         .into_iter()

@@ -68,7 +68,7 @@ pub(super) struct Person {
 
 /// Why a sign-in through the provider failed. Each variant holds the message.
 pub(super) enum ProviderFailure {
-    /// The provider fails, so nobody can sign in.
+    /// The provider is unreachable, faulty or misconfigured, so nobody can sign in.
     Provider(String),
     /// The provider rejects Ringfort as an OAuth client. Some providers also report an unknown
     /// redirect URI this way.

@@ -1,5 +1,5 @@
-//! Computes each node's share (its number of partitions), and each zone's limit on the owners of
-//! one partition. A zone is a failure domain.
+//! Computes each node's share (its number of partitions), and how many owners of one partition may
+//! be in the same zone. A zone is a failure domain.
 //!
 //! Each position in a partition's list of owners is a *seat*. Webster's method of apportionment
 //! assigns the seats to nodes one by one, by weight. With this method, adding a node only takes
@@ -63,12 +63,12 @@ impl Shares {
 
     /// Returns how many more owners each zone may add to `owners` in a list of length `list_len`.
     ///
-    /// Enforcing the maximums from `zone_bounds` also meets its minimums, in both ways that lists
-    /// are filled:
-    /// - When a list grows by one position, the maximum rises only after every zone has reached the
-    ///   old maximum or run out of nodes. The old maximum is the new minimum.
-    /// - When three positions are filled at once from two zones, the maximum is two, so each zone
-    ///   gets at least one.
+    /// The minimums from `zone_bounds` need no separate check, because callers fill a list in one
+    /// of two ways:
+    /// - One position at a time. The maximum rises only after every zone has reached it or run out
+    ///   of nodes, and the old maximum becomes the new minimum.
+    /// - The first three positions at once. The minimum matters only if there are two zones. Each
+    ///   of them may then fill at most two positions, so the other fills at least one.
     pub(super) fn capacity_by_zone(&self, list_len: usize, owners: &[usize]) -> Vec<usize> {
         let owners_in_zone = |zone| {
             owners

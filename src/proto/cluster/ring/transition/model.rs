@@ -374,9 +374,9 @@ impl World {
         if !is_refilling {
             merged_sources.insert(node);
         }
-        // Also end a refill once all other owners are merged, because no further source exists.
-        // This loses no acked write: `maybe_wipe` wipes a node only if the other owners hold them
-        // all.
+        // A refill also ends once the node has merged all other owners, because no further source
+        // exists. That is safe: `maybe_wipe` wipes a node only if the other owners hold every acked
+        // write.
         let ControlState { layout, buckets } = &self.control_log[log_index];
         let mut all_owners = buckets.iter().flat_map(|replication| {
             layout

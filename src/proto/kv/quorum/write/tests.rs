@@ -1,9 +1,9 @@
 //! Tests a quorum write's state machine step by step, and checks that no order of responses
 //! acknowledges a write too early.
 //!
-//! An *owner* is a node that stores the key. A *hint* is a stored reminder to repair an owner
-//! later. To *remint* a last-write-wins (`lww`) write is to give it a new version with a higher
-//! timestamp.
+//! An *owner* is a node that stores the key. A *rule* is a list of owners, and how many of them
+//! must acknowledge. A *hint* is a stored reminder to repair an owner later. To *remint* a
+//! last-write-wins (`lww`) write is to give it a new version with a higher timestamp.
 
 use std::sync::Arc;
 
@@ -179,14 +179,14 @@ fn the_write_is_resent_to_an_owner_that_acked_in_an_older_epoch() {
 
 #[test]
 fn every_owner_that_has_not_acked_gets_a_hint() {
-    // First case: an owner reports a stale epoch after the client has been answered. Second case:
-    // the write is resent just before its deadline, and no owner responds.
+    // An owner reports a stale epoch after the client has been answered.
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
     write.handle(NodeId(1), ACK, 1);
     write.handle(NodeId(2), ACK, 1);
     let _client_answer = drain_effects(&mut write);
     write.handle(NodeId(3), Input::StaleEpoch, 2);
     assert_eq!(drain_effects(&mut write), [hint_for(3)]);
+    // The write is resent just before its deadline, and no owner responds.
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 3)], None);
     write.handle(NodeId(3), Input::StaleEpoch, DEADLINE_MS - 1);
     let _refresh_effects = drain_effects(&mut write);
@@ -208,10 +208,10 @@ fn an_owner_in_a_newer_epoch_gets_a_hint_unless_the_write_is_resent() {
     write.handle(NodeId(1), ACK, 2);
     write.handle(NodeId(2), ACK, 2);
     assert_eq!(drain_effects(&mut write), [hint_for(3), ok_answer(&[1, 2])]);
-    // The new rules arrive after the client was answered, so nothing is resent. In the second case
-    // below, they arrive before the answer, so the write is resent to owner 3.
+    // The new rules arrive after the client was answered, so nothing is resent.
     write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(drain_effects(&mut write), []);
+    // Here the new rules arrive before the client is answered, so the write is resent.
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
     write.handle(NodeId(3), Input::StaleEpoch, 1);
     let _refresh_effects = drain_effects(&mut write);
