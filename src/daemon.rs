@@ -45,7 +45,7 @@ use ringfort_node::options::NodeOptions;
 use ringfort_node::{Node, background, open};
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::migrate;
-use ringfort_runtime::program::WORKER_OF_VAR;
+use ringfort_runtime::program::SUPERVISOR_ID_VAR;
 use ringfort_runtime::worker;
 use ringfort_store::journal::writer::OnPoison;
 use ringfort_store::{data_dir, identity};
@@ -151,7 +151,7 @@ fn record_failure(failure: &Failure) {
 /// Runs `ringfort run`, and records any failure. The node's child processes run the same command,
 /// so the launcher, the supervisor and the worker all enter here.
 fn run_node(run_args: &NodeArguments) -> Result<u8, Failure> {
-    let supervisor_pid = parent_pid_from_env(WORKER_OF_VAR);
+    let supervisor_pid = parent_pid_from_env(SUPERVISOR_ID_VAR);
     if supervisor_pid.is_some() {
         flight::attach_inherited_buffer();
     }
@@ -217,9 +217,9 @@ fn run_process(run_args: &NodeArguments, supervisor_pid: Option<u32>) -> Result<
     let launcher_pid = parent_pid_from_env(launch::LAUNCHER_PID_ENV);
     if let Some(parent_pid) = supervisor_pid
         .or(launcher_pid)
-        .or_else(|| parent_pid_from_env(supervisor::DIE_WITH_ENV_VAR))
+        .or_else(|| parent_pid_from_env(supervisor::PARENT_PID_ENV_VAR))
     {
-        let is_parent_alive = supervisor::die_with(parent_pid)
+        let is_parent_alive = supervisor::die_with_parent(parent_pid)
             .map_err(|error| Failure::io("tying this process to its parent", &error))?;
         if !is_parent_alive {
             return Ok(Exit::Ok.code());
@@ -232,7 +232,7 @@ fn run_process(run_args: &NodeArguments, supervisor_pid: Option<u32>) -> Result<
     if let Ok(handover_text) = std::env::var(node_rescue::RESCUE_ENV_VAR) {
         return rescue::run(&config, &logs, &handover_text);
     }
-    if let Some(reason) = file_size::explain_refused_start(file_size::limit()) {
+    if let Some(reason) = file_size::explain_startup_failure(file_size::limit()) {
         return Err(Failure::new(Exit::Denied, reason));
     }
     if supervisor_pid.is_some() {
@@ -409,14 +409,14 @@ async fn open_node(
 fn open_failure(error: &NodeOpenError, is_torn_copy: bool) -> Failure {
     let exit = error.exit_code();
     let is_damaged = exit == Exit::BadData && !error.is_copied_directory();
-    let hint = match (is_damaged, is_torn_copy) {
+    let advice_suffix = match (is_damaged, is_torn_copy) {
         (true, true) => "; this directory was copied while its node ran, which is no backup: start with an empty one, \
                          and bring a backup (`ringfort backup`) back with `ringfort restore`"
             .to_owned(),
         (true, false) => "; `ringfort doctor` says more".to_owned(),
         (false, _) => remedy_suffix(error),
     };
-    Failure::new(exit, format!("{error}{hint}"))
+    Failure::new(exit, format!("{error}{advice_suffix}"))
 }
 
 fn node_options(run_args: &NodeArguments, config: &Config) -> Result<NodeOptions, Failure> {
@@ -495,7 +495,7 @@ async fn serve(
     supervisor::service::notify_ready();
     // Log the claim code, with which the operator creates the first user. Skip this under
     // `ringfort dev`, which sets `DIE_WITH_ENV_VAR` and creates that user itself.
-    if std::env::var_os(supervisor::DIE_WITH_ENV_VAR).is_none() {
+    if std::env::var_os(supervisor::PARENT_PID_ENV_VAR).is_none() {
         node.access.log_claim_code();
     }
     last_words::register_exit_sender(&node.peer_exits);

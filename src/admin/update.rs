@@ -431,13 +431,13 @@ impl UpgradeService {
     ) -> Result<Result<String, ReleaseError>, NodeError> {
         let control = Arc::clone(&self.control);
         let data_dir = self.disk.dir().to_owned();
-        let keys = self.configuration.current().release_keys.clone();
+        let configured_keys = self.configuration.current().release_keys.clone();
         worker::run_blocking("unpacking a release", move || {
             let incoming_dir = slots::slot_dir(&data_dir, "incoming");
             let unpack_result = archive::unpack(
                 &incoming_dir,
                 &incoming_dir.join("upload"),
-                &release_keys::trusted_keys(&keys),
+                &release_keys::trusted_keys(&configured_keys),
             );
             let unpack_result = unpack_result.and_then(|release| {
                 match expected_release.filter(|expected| *expected != release) {

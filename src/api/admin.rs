@@ -430,9 +430,9 @@ pub async fn create_sign_in_link(
     let ttl_ms = json_body::ttl_ms("ttl", link_request.ttl.as_deref())?;
     let ttl = ttl_ms.map_or(SIGN_IN_LINK_TTL, Duration::from_millis);
     if ttl > SIGN_IN_LINK_TTL_MAX {
-        let hours = SIGN_IN_LINK_TTL_MAX.as_secs() / 3600;
+        let max_hours = SIGN_IN_LINK_TTL_MAX.as_secs() / 3600;
         let detail =
-            format!("ttl: a sign-in link is good for {hours}h at most; nothing was changed");
+            format!("ttl: a sign-in link is good for {max_hours}h at most; nothing was changed");
         return Err(out_of_range(detail));
     }
 

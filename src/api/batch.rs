@@ -423,14 +423,19 @@ async fn run_operation(
 }
 
 /// Returns the operation's key, after checking that the caller may access it.
-fn authorized_key(node: &Node, caller: &Caller, need: Need, op: &Op<'_>) -> Result<Key, Problem> {
-    caller.check(need)?;
+fn authorized_key(
+    node: &Node,
+    caller: &Caller,
+    permission: Need,
+    op: &Op<'_>,
+) -> Result<Key, Problem> {
+    caller.check(permission)?;
     let key = parse_key(op)?;
-    if !caller.is_allowed_on_key(need, &op.bucket, &key) {
+    if !caller.is_allowed_on_key(permission, &op.bucket, &key) {
         return Err(caller.outside_areas_error("this key is outside").into());
     }
 
-    ringfort_http::reach::check_raw_access(node, caller, need, &op.bucket)?;
+    ringfort_http::reach::check_raw_access(node, caller, permission, &op.bucket)?;
     Ok(key)
 }
 

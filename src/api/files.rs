@@ -224,19 +224,19 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     };
     let (legacy_sha256, legacy_md5) = (legacy_digests_of("sha-256"), legacy_digests_of("md5"));
 
-    let malformed_digest = || {
+    let malformed_digest_error = || {
         bad_digest(
             "the header digest must have `SHA-256=BASE64` or `MD5=BASE64`, and content-md5 only base64",
         )
     };
     if !legacy_digests.is_empty() && legacy_sha256.is_empty() && legacy_md5.is_empty() {
-        return Err(malformed_digest());
+        return Err(malformed_digest_error());
     }
 
-    sha256_digests.extend(decode_digests(&legacy_sha256).ok_or_else(malformed_digest)?);
+    sha256_digests.extend(decode_digests(&legacy_sha256).ok_or_else(malformed_digest_error)?);
     let mut md5_digests =
         decode_digests(&[legacy_md5, comma_separated(headers, "content-md5")].concat())
-            .ok_or_else(malformed_digest)?;
+            .ok_or_else(malformed_digest_error)?;
 
     sha256_digests.dedup();
     md5_digests.dedup();
@@ -446,7 +446,7 @@ fn describe_file_route() -> OperationSpec {
 }
 
 fn describe_upload() -> OperationSpec {
-    let digest = "sha-256=:LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=:";
+    let example_digest = "sha-256=:LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=:";
     let parameters = [
         SHA256_PARAMETER,
         kv::IDEMPOTENCY_KEY_HEADER,
@@ -454,7 +454,7 @@ fn describe_upload() -> OperationSpec {
             "Content-Digest",
             "Like `sha256`, by RFC 9530. `Digest` and `Content-MD5` are checked too",
             ParameterType::TextUpTo(4096),
-            digest,
+            example_digest,
         ),
         parameter::header(
             "If-None-Match",

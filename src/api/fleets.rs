@@ -205,15 +205,15 @@ async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceDe
         .device_view(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?)
         .await?;
 
-    let (mut contact, unresponsive_machines) =
+    let (mut device_row, unresponsive_machines) =
         node.devices.get_row(&device.fleet, &device.id).await;
     node.devices
-        .add_alarms_and_presence(std::slice::from_mut(&mut contact))
+        .add_alarms_and_presence(std::slice::from_mut(&mut device_row))
         .await;
 
     Ok(Json(DeviceDetails {
         device,
-        contact: Some(contact),
+        contact: Some(device_row),
         unresponsive_machines,
     }))
 }

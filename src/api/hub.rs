@@ -109,14 +109,14 @@ pub(crate) fn routes() -> Routes {
                 "Download and verify an offer, without installing it",
                 verify_offer,
             )
-            .described(describe_offer),
+            .described(describe_offer_action),
             Route::post(
                 INSTALL_OFFER_PATH,
                 Need::Admin,
                 "Download, verify and install an offer",
                 install_offer,
             )
-            .described(describe_offer),
+            .described(describe_offer_action),
         ],
         path_parameters: vec![
             parameter::path(
@@ -144,7 +144,7 @@ fn describe_send_or_decline() -> OperationSpec {
     ])
 }
 
-fn describe_offer() -> OperationSpec {
+fn describe_offer_action() -> OperationSpec {
     let responses = [
         response::json::<TakenOffer>(200, "The package's plan, or the state of the update"),
         response::problem(404, "The vendor has no such offer"),

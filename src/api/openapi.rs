@@ -260,7 +260,7 @@ fn event_schema() -> Value {
 }
 
 /// The error responses that any route with this access requirement can return.
-fn common_error_responses(need: Need) -> Vec<ResponseSpec> {
+fn common_error_responses(required_access: Need) -> Vec<ResponseSpec> {
     let mut errors = vec![
         response::problem(
             421,
@@ -271,7 +271,7 @@ fn common_error_responses(need: Need) -> Vec<ResponseSpec> {
             "The headers exceed 16 KiB or 100 fields; over HTTP/2 this response has no body",
         ),
     ];
-    if need != Need::Nothing {
+    if required_access != Need::Nothing {
         errors.push(response::problem(401, "The token is missing or invalid"));
         errors.push(response::problem(
             429,
@@ -281,7 +281,7 @@ fn common_error_responses(need: Need) -> Vec<ResponseSpec> {
             403,
             "The token lacks the required scope, or is limited to other data",
         ));
-        let unavailable_description = if matches!(need, Need::Operate | Need::Admin) {
+        let unavailable_description = if matches!(required_access, Need::Operate | Need::Admin) {
             "The node is overloaded or stopping, or cannot reach the control group to verify the caller's access \
              (`no_contact`); nothing was changed"
         } else {
@@ -294,12 +294,12 @@ fn common_error_responses(need: Need) -> Vec<ResponseSpec> {
 
 /// The security schemes that a route accepts. The metrics route needs no token on a loopback
 /// address, so its token is optional.
-fn security_requirements(need: Need) -> Value {
-    if need == Need::Nothing {
+fn security_requirements(required_access: Need) -> Value {
+    if required_access == Need::Nothing {
         json!([])
-    } else if need == Need::SignedIn {
+    } else if required_access == Need::SignedIn {
         json!([{ "session": [] }])
-    } else if need == Need::Metrics {
+    } else if required_access == Need::Metrics {
         json!([{}, { "bearer": [] }])
     } else {
         json!([{ "bearer": [] }])
@@ -330,9 +330,9 @@ fn limited_token_explanation(route: &Route) -> &'static str {
     }
 }
 
-fn required_access_text(need: Need) -> String {
-    let scopes_text = scope::describe_alternatives(need.scopes());
-    match need {
+fn required_access_text(required_access: Need) -> String {
+    let scopes_text = scope::describe_alternatives(required_access.scopes());
+    match required_access {
         Need::Nothing => "no token".to_owned(),
         Need::SignedIn => "a user who is signed in".to_owned(),
         Need::NodeOwner => "the control socket on the node's own machine".to_owned(),

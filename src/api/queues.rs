@@ -566,8 +566,8 @@ async fn handle_job_report<R: JobReport>(
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
 
-    for need in [Need::WriteValues, Need::ReadValues] {
-        check_access(&caller, need, &queue_name, group.as_deref())?;
+    for permission in [Need::WriteValues, Need::ReadValues] {
+        check_access(&caller, permission, &queue_name, group.as_deref())?;
     }
     let lease_ms = duration_ms("lease", lease.as_deref())?.unwrap_or(DEFAULT_LEASE_MS);
     let options = TakeOptions {

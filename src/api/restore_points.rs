@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::backup::respond_with_progress;
 use crate::describe::{self, OperationSpec, ResponseSpec, response};
 use crate::endpoint::{Describe, Routes};
-use ringfort_backup::chain::catalog::{BackupPlace, Origin, RestorableSpans};
+use ringfort_backup::chain::catalog::{BackupPlace, BackupSelector, RestorableSpans};
 use ringfort_backup::restore::to_time::{RestorePlan, RestoreToTime};
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_base::redact::Redacted;
@@ -125,7 +125,7 @@ async fn read_request(
     let request: RestoreToTimeRequest = body::read_json(node, headers, body).await?;
     Ok(RestoreToTime {
         at_ms: node.backups.parse_restore_time(&request.at)?,
-        origin: Origin {
+        origin: BackupSelector {
             place: request.place,
             cluster: request.cluster,
         },

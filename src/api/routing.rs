@@ -90,7 +90,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/routes/try",
                 Need::ReadRoutes,
                 "Test which routing rule matches a path",
-                test_rule_match,
+                show_matching_rule,
             )
             .described(describe_rule_test),
             Route::get(
@@ -301,7 +301,7 @@ fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, 
 }
 
 /// Reports which rule matches a path, and what the rule's target is. Does not read the target.
-async fn test_rule_match(
+async fn show_matching_rule(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,

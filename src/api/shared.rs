@@ -30,5 +30,5 @@ pub(crate) fn routes() -> Routes {
 }
 
 pub async fn list_shared_state(State(node): State<Node>) -> Json<SharedView> {
-    Json(node.shared_state_report.view())
+    Json(node.shared_state_reporter.view())
 }

@@ -361,7 +361,7 @@ async fn apply_action(
         "resume" => SinkAction::Resume,
         _ => {
             check_data_scope(&node, &caller, &name).await?;
-            SinkAction::Copy
+            SinkAction::StartFullCopy
         }
     };
 
@@ -535,12 +535,12 @@ async fn read_event_page(
         )
         .await?;
 
-    let next = if events.len() == limit {
+    let next_cursor = if events.len() == limit {
         events.last().map(|last_event| last_event.id.clone())
     } else {
         None
     };
-    Ok((events, next))
+    Ok((events, next_cursor))
 }
 
 async fn list_parked(

@@ -328,8 +328,8 @@ pub async fn create_or_replace(
     let (node, name) = (&node, &name_in_path(&uri)?);
     let definition: &Document = &body::read_json(node, &headers, body).await?;
     let is_new = NamedDefinition::new(node, Editable::Task, name)
-        .write_if_conditions_hold(&caller, &headers, |author| async move {
-            node.tasks.put(&author, name, definition).await
+        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
+            node.tasks.put(&conditional_caller, name, definition).await
         })
         .await?;
 
@@ -344,9 +344,9 @@ pub async fn remove(
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &name_in_path(&uri)?);
     NamedDefinition::new(node, Editable::Task, name)
-        .write_if_conditions_hold(&caller, &headers, |author| async move {
+        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
             node.tasks
-                .apply_action(&author, name, TaskAction::Remove)
+                .apply_action(&conditional_caller, name, TaskAction::Remove)
                 .await
         })
         .await?;

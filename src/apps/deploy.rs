@@ -320,9 +320,11 @@ impl Deployments {
                 plan.notes.push(not_switched_note(&status.machine, reason));
             }
         }
-        for unanswered in &unresponsive_machines {
-            plan.notes
-                .push(not_switched_note(&unanswered.machine, &unanswered.why));
+        for query_failure in &unresponsive_machines {
+            plan.notes.push(not_switched_note(
+                &query_failure.machine,
+                &query_failure.why,
+            ));
         }
         Ok(plan)
     }

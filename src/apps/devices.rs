@@ -176,7 +176,7 @@ impl Devices {
         for chunk in rows.chunks_mut(CONCURRENT_READS_MAX) {
             join_all(chunk.iter_mut().map(|row| async move {
                 let result =
-                    tokio::time::timeout_at(deadline, self.fill_alarms_and_presence(row)).await;
+                    tokio::time::timeout_at(deadline, self.read_details_into_row(row)).await;
                 row.error = match result {
                     Ok(Ok(())) => None,
                     Ok(Err(error)) => Some(error.to_string()),
@@ -190,14 +190,15 @@ impl Devices {
     /// Returns one device's row, and the machines that did not respond. The row lacks the device's
     /// alarms and presence.
     pub async fn get_row(&self, fleet: &str, id: &str) -> (DeviceRow, Vec<Unanswered>) {
-        let (contacts, unanswered) = self.last_seen.last_contacts(&[id.to_owned()]).await;
+        let (contacts, unresponsive_machines) =
+            self.last_seen.last_contacts(&[id.to_owned()]).await;
         let contact = contacts
             .get(id)
             .and_then(|contacts_by_fleet| contacts_by_fleet.get(fleet))
             .copied();
         (
             self.build_row(id, Some(fleet), contact, ACTIVE_WINDOW_S),
-            unanswered,
+            unresponsive_machines,
         )
     }
 
@@ -267,8 +268,8 @@ impl Devices {
             let ids = self
                 .next_candidate_ids(query.filter, &search, &mut list)
                 .await?;
-            let (mut contacts, unanswered) = self.last_seen.last_contacts(&ids).await;
-            list.add_unanswered(unanswered);
+            let (mut contacts, unresponsive_machines) = self.last_seen.last_contacts(&ids).await;
+            list.add_unresponsive_machines(unresponsive_machines);
 
             for id in &ids {
                 let rows = self.matching_rows(query, id, &contacts.remove(id).unwrap_or_default());
@@ -327,8 +328,8 @@ impl Devices {
                 Ok(next_batch_of(&blocked_ids))
             }
             Filter::All | Filter::Active | Filter::Quiet | Filter::Refused => {
-                let (ids, unanswered) = self.last_seen.find_device_ids(search).await?;
-                device_list.add_unanswered(unanswered);
+                let (ids, unresponsive_machines) = self.last_seen.find_device_ids(search).await?;
+                device_list.add_unresponsive_machines(unresponsive_machines);
                 Ok(ids)
             }
         }
@@ -420,7 +421,7 @@ impl Devices {
         }
     }
 
-    async fn fill_alarms_and_presence(&self, row: &mut DeviceRow) -> Result<(), NodeError> {
+    async fn read_details_into_row(&self, row: &mut DeviceRow) -> Result<(), NodeError> {
         // A fleet is not tied to a class of stored objects, so search every class for the device's
         // id.
         for class in self.objects.class_names() {
@@ -467,7 +468,7 @@ fn require_all_responses(unresponsive_machines: &[Unanswered]) -> Result<(), Nod
 }
 
 impl DeviceList {
-    fn add_unanswered(&mut self, mut machines: Vec<Unanswered>) {
+    fn add_unresponsive_machines(&mut self, mut machines: Vec<Unanswered>) {
         machines.retain(|new_entry| {
             self.unanswered
                 .iter()

@@ -165,7 +165,11 @@ impl RunningApp {
         // that an admin opens could use that session to call the app (cross-site request forgery).
         let is_authorized = match &caller.device {
             Some(device) => manifest.fleets.contains_key(&device.fleet),
-            None => caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session,
+            None => {
+                caller.may(Need::Data)
+                    && !caller.has_restricted_access()
+                    && caller.via != Via::Session
+            }
         };
         if !is_authorized {
             let reason = "the app admits the devices of the fleets in its app.toml, and tokens with the scope data for all data";
@@ -302,7 +306,7 @@ impl Host {
         };
 
         let headers = messages::headers_for_engine(&request_parts.headers);
-        let device_permit = caller
+        let caller_share_permit = caller
             .share
             .as_ref()
             .map(|share| share.take(Pool::AppCalls, 1))
@@ -333,7 +337,7 @@ impl Host {
             role,
             share: caller.share.clone(),
             token_hash,
-            _permits: (permits, device_permit),
+            _permits: (permits, caller_share_permit),
         };
 
         let running_app = self.running_app.borrow();

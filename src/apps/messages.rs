@@ -32,7 +32,7 @@ pub(crate) struct ServerFailure {
 /// and too many for devices to read.
 const HEADERS_MAX: usize = 128;
 
-fn is_credential(name: &str) -> bool {
+fn is_credential_header(name: &str) -> bool {
     matches!(
         name,
         "authorization" | "proxy-authorization" | "cookie" | "set-cookie"
@@ -70,7 +70,7 @@ pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     let mut text = String::with_capacity(256);
     for (name, value) in headers
         .iter()
-        .filter(|(name, _)| !is_credential(name.as_str()) && **name != served::SERVE_HEADER)
+        .filter(|(name, _)| !is_credential_header(name.as_str()) && **name != served::SERVE_HEADER)
     {
         text.push_str(name.as_str());
         text.push('\n');
@@ -99,7 +99,7 @@ pub(crate) fn headers_from_engine(text: &str, is_for_external_server: bool) -> O
             .chars()
             .map(|c| u8::try_from(c).ok())
             .collect::<Option<_>>()?;
-        if (is_for_external_server || !is_credential(name.as_str()))
+        if (is_for_external_server || !is_credential_header(name.as_str()))
             && !is_reserved_for_node(name.as_str())
         {
             headers.append(name, HeaderValue::try_from(value).ok()?);

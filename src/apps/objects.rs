@@ -87,6 +87,7 @@ const REVISION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call from a visitor (a caller who is not signed in) waits for a permit of
 /// `visitor_call_slots`.
 const VISITOR_SLOT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often to check that a forwarded call's node is reachable, or that all calls have finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Objects {

@@ -210,7 +210,7 @@ impl<'p> SetupPlan<'p> {
             let source = site_overrides.merge_source(name, source);
             let reuses_bucket = original_state.source(name).is_err()
                 && original_state.buckets.contains_key(&source.bucket);
-            let put = source.parse().and_then(|definition| {
+            let put_source = source.parse().and_then(|definition| {
                 if reuses_bucket && definition.mode == Mode::Mirror {
                     self.notes.push(format!(
                         "source `{name}` is a mirror, so it deletes the keys of bucket `{}` that its file lacks",
@@ -227,7 +227,7 @@ impl<'p> SetupPlan<'p> {
             });
             self.add_step(
                 &["sources", name],
-                put.map(|put| Command::Source(SourceCommand::put(name.clone(), put))),
+                put_source.map(|put| Command::Source(SourceCommand::put(name.clone(), put))),
             )?;
         }
         Ok(())

@@ -311,9 +311,10 @@ impl Source {
     /// code by chance and would then be revealed.
     pub(crate) fn find_literal<'t>(&self, text: &'t str) -> Option<&'t str> {
         let quoted_forms = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
-        let mut sources = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));
+        let mut code_texts =
+            std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));
         (!text.is_empty()
-            && sources.any(|code| quoted_forms.iter().any(|quoted| code.contains(quoted))))
+            && code_texts.any(|code| quoted_forms.iter().any(|quoted| code.contains(quoted))))
         .then_some(text)
     }
 

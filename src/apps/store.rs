@@ -258,9 +258,9 @@ impl AppPackages for PackageStore {
     }
 
     fn check(&self, package_bytes: Bytes) -> BoxFuture<'_, Result<(), NodeError>> {
-        let to_refusal = |why| {
+        let to_refusal = |reason| {
             rejection_error(format!(
-                "the app in this backup is refused: {why}; or restore all else with `--without-app`"
+                "the app in this backup is refused: {reason}; or restore all else with `--without-app`"
             ))
         };
         Box::pin(async move {

@@ -481,7 +481,7 @@ impl Version {
             );
         }
 
-        let Some((mut request, api)) = messages::request_from_engine(method, path, content)
+        let Some((mut request, api_handler)) = messages::request_from_engine(method, path, content)
             .zip(self.services.nested_request_handler.read().clone())
         else {
             return invalid_request();
@@ -510,7 +510,7 @@ impl Version {
             }
             request.extensions_mut().insert(Arc::clone(&attempt.run));
         }
-        api(request)
+        api_handler(request)
     }
 
     /// Returns a call to its queue, for another process to run. The call must not have had any

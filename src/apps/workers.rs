@@ -6,6 +6,7 @@
 //! job has sent.
 
 mod attempt;
+/// Handles dead jobs, which their queue no longer retries.
 mod dead;
 
 use std::collections::BTreeMap;
@@ -146,7 +147,7 @@ impl Workers {
         while !self.stopping.has_begun() {
             version_changes.mark_unchanged();
             let is_worker_needed = self.is_worker_needed(&queue_name, worker_index);
-            let wait_cancellation = async {
+            let wake_signal = async {
                 tokio::select! {
                     () = self.stopping.wait_until_begun() => {}
                     _ = version_changes.changed() => {}
@@ -155,9 +156,9 @@ impl Workers {
             };
 
             if !is_worker_needed {
-                wait_cancellation.await;
+                wake_signal.await;
             } else if let Err(error) =
-                Box::pin(self.process_jobs(&queue_name, worker_index, wait_cancellation)).await
+                Box::pin(self.process_jobs(&queue_name, worker_index, wake_signal)).await
             {
                 tracing::debug!(%error, "the app cannot work on a queue now");
                 sleep(RETRY_DELAY).await;
@@ -181,7 +182,7 @@ impl Workers {
         &self,
         queue_name: &str,
         worker_index: usize,
-        wait_cancellation: impl Future<Output = ()>,
+        wake_signal: impl Future<Output = ()>,
     ) -> Result<(), NodeError> {
         if self.is_on_standby() {
             return Err(NodeError::Busy);
@@ -197,7 +198,7 @@ impl Workers {
                     &Caller::local(),
                     &queue,
                     &options,
-                    futures_util::FutureExt::map(wait_cancellation, Ok),
+                    futures_util::FutureExt::map(wake_signal, Ok),
                 )
                 .await?;
         }

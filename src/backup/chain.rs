@@ -33,7 +33,7 @@ use ringfort_runtime::random::random_u64;
 
 /// The initial backoff between two bases that each replace a failed chain. The backoff doubles, up
 /// to the backup interval, so that a persistent fault cannot fill the destination with bases.
-const REPLACEMENT_GAP_MIN: Duration = Duration::from_mins(5);
+const REPLACEMENT_BACKOFF_MIN: Duration = Duration::from_mins(5);
 /// Staggers the nodes' attempts to replace a failed chain in a backup directory. Each node waits
 /// this long, multiplied by its position in the member list.
 const REPLACEMENT_STAGGER: Duration = Duration::from_secs(90);
@@ -49,7 +49,7 @@ pub(crate) struct LocalChains {
     /// The ids of the chains whose bases this node is writing.
     writing_bases: Arc<Mutex<BTreeSet<u64>>>,
     by_destination: Mutex<BTreeMap<Destination, DestinationState>>,
-    pub folder_sizes: folder::Sizes,
+    pub folder_sizes: folder::FolderSizeCache,
     pub counters: extend::Counters,
 }
 
@@ -72,7 +72,7 @@ impl DestinationState {
     /// How long this node must still wait before it replaces another failed chain.
     fn replacement_delay(&self) -> Duration {
         self.last_replacement
-            .map_or_default(|(began_at, gap)| gap.saturating_sub(began_at.elapsed()))
+            .map_or_default(|(began_at, backoff)| backoff.saturating_sub(began_at.elapsed()))
     }
 
     /// Why the destination has no chain, if that deserves an alarm.
@@ -89,7 +89,7 @@ impl DestinationState {
 
 /// A chain whose base is being written.
 pub(crate) struct NewChain {
-    registration: Registration,
+    writing_guard: WritingBaseGuard,
     /// The chain's first revision. Its `tip` is set once the base's name and size are known.
     chain: Chain,
     tip: Tip,
@@ -99,12 +99,12 @@ pub(crate) struct NewChain {
 
 /// A guard that keeps `id` in `writing_bases`. Without that entry, this node would end the
 /// unfinished chain as abandoned.
-struct Registration {
+struct WritingBaseGuard {
     id: u64,
     writing_bases: Arc<Mutex<BTreeSet<u64>>>,
 }
 
-impl Drop for Registration {
+impl Drop for WritingBaseGuard {
     fn drop(&mut self) {
         self.writing_bases.lock().remove(&self.id);
     }
@@ -137,6 +137,7 @@ impl Backups {
         Some(checksum::sha256_u64(&[lines.join("\n").as_bytes()]))
     }
 
+    /// The current facts from which this node decides whether to extend or replace a chain.
     fn conditions(&self, id: u64, chain: &Chain) -> Conditions {
         let local_node = self.cluster.identity.node;
         let interval = self.configuration.current().backup_increment_interval;
@@ -242,11 +243,13 @@ impl Backups {
             return;
         }
 
-        let gap = match local_state.last_replacement {
-            Some((began_at, gap)) if began_at.elapsed() < 2 * interval => (2 * gap).min(interval),
-            Some(_) | None => REPLACEMENT_GAP_MIN,
+        let backoff = match local_state.last_replacement {
+            Some((began_at, backoff)) if began_at.elapsed() < 2 * interval => {
+                (2 * backoff).min(interval)
+            }
+            Some(_) | None => REPLACEMENT_BACKOFF_MIN,
         };
-        local_state.last_replacement = Some((time::mono(), gap));
+        local_state.last_replacement = Some((time::mono(), backoff));
     }
 
     async fn try_begin_chain(
@@ -257,7 +260,7 @@ impl Backups {
         let id = random_u64();
         let writing_bases = Arc::clone(&self.chains.writing_bases);
         writing_bases.lock().insert(id);
-        let registration = Registration { id, writing_bases };
+        let writing_guard = WritingBaseGuard { id, writing_bases };
 
         let writer = self.cluster.identity.node;
         let at_ms = self.cluster.latest_time_ms();
@@ -282,8 +285,8 @@ impl Backups {
         // Compute the chain's cursor by running an increment that saves nothing. The base reads
         // only a read quorum, so it can miss a write in flight. Comparing all replicas finds such a
         // write and keeps the cursor before it, so that a later increment saves it.
-        let mut changes = Increment::new(&self.kv, &snapshot, chain.cursor.clone());
-        while changes.next_batch(|_| false).await?.is_some() {}
+        let mut increment = Increment::new(&self.kv, &snapshot, chain.cursor.clone());
+        while increment.next_batch(|_| false).await?.is_some() {}
 
         let buckets = plan::select_buckets(
             &snapshot.view,
@@ -294,11 +297,11 @@ impl Backups {
         let history = state.sections.backup_histories.get(&destination);
         let clock_epoch = history.map_or_default(|it| it.clock_epoch);
         Ok(NewChain {
-            registration,
+            writing_guard,
             base_time: BaseTime { at_ms, clock_epoch },
             chain: Chain {
                 revision: 1,
-                cursor: changes.into_cursor(),
+                cursor: increment.into_cursor(),
                 current_at_ms: at_ms,
                 ..chain.clone()
             },
@@ -343,7 +346,7 @@ impl Backups {
         store_checksum: impl Future<Output = Result<(), NodeError>>,
     ) {
         let NewChain {
-            registration,
+            writing_guard,
             mut chain,
             tip,
             ..
@@ -362,14 +365,14 @@ impl Backups {
         });
 
         let command = ChainCommand::Advance {
-            id: registration.id,
+            id: writing_guard.id,
             chain: Box::new(chain),
         };
-        let result = async {
+        let commit_base = async {
             store_checksum.await?;
             self.propose(command).await
         };
-        match result.await {
+        match commit_base.await {
             Ok(()) => self.clear_chain_failure(destination),
             Err(error) => self.record_chain_failure(destination, &error),
         }
@@ -395,7 +398,7 @@ impl Backups {
     /// attempts fail or stall, or a needed base is delayed.
     pub(crate) fn chain_failure(&self, destination: Destination) -> Option<String> {
         /// A running increment counts as stalled after this time.
-        const OVERDUE: Duration = Duration::from_mins(30);
+        const STALL_THRESHOLD: Duration = Duration::from_mins(30);
 
         self.chain_settings_digest(destination)?;
         let state = self.control.state();
@@ -423,7 +426,7 @@ impl Backups {
             {
                 reason
             }
-            None if chain.writer == local_node && age > interval + OVERDUE => {
+            None if chain.writer == local_node && age > interval + STALL_THRESHOLD => {
                 "the next one has not finished".to_owned()
             }
             Some(_) | None => return None,
@@ -435,7 +438,7 @@ impl Backups {
     }
 
     /// The time up to which the automatic backups have every change.
-    pub(crate) fn current_at_ms(&self) -> Option<u64> {
+    pub(crate) fn backed_up_until_ms(&self) -> Option<u64> {
         let state = self.control.state();
         let chains = state.sections.backup_chains.by_id.values();
         chains
@@ -446,13 +449,13 @@ impl Backups {
 
     /// Whether an increment can save a bucket's present content now.
     pub(crate) fn can_save_bucket(&self, name: &str) -> bool {
-        self.current_at_ms().is_some() && !self.excluded_buckets().contains(name)
+        self.backed_up_until_ms().is_some() && !self.excluded_buckets().contains(name)
     }
 
     /// Requests an increment now, and waits until it is saved. Returns its restore time, or `None`
     /// if there is no chain and this node makes no increments.
     pub(crate) async fn save_increment_now(&self) -> Result<Option<u64>, NodeError> {
-        if self.current_at_ms().is_none() {
+        if self.backed_up_until_ms().is_none() {
             let destinations = [Destination::Directory, Destination::S3];
             if destinations
                 .into_iter()

@@ -188,7 +188,7 @@ impl RestoreLock {
         {
             let undo_command =
                 record.open_buckets_command(|name| lock.partial_buckets.contains(name));
-            lock.submit_step("gives up a restore".to_owned(), undo_command)
+            lock.submit_internal_step("gives up a restore".to_owned(), undo_command)
                 .await?;
             return Err(refusal_error(RestoreRefusal::BucketExists(name.clone())));
         }
@@ -347,7 +347,7 @@ impl RestoreLock {
             filled_buckets.len(),
             old_record.closed_buckets.len()
         );
-        self.submit_step(audit_text, new_record.into_update_command(&old_record))
+        self.submit_internal_step(audit_text, new_record.into_update_command(&old_record))
             .await
     }
 
@@ -367,7 +367,7 @@ impl RestoreLock {
         }
 
         let audit_text = "finishes the restore".to_owned();
-        self.submit_step(audit_text, Command::RemoveBucket { name })
+        self.submit_internal_step(audit_text, Command::RemoveBucket { name })
             .await
     }
 
@@ -398,7 +398,11 @@ impl RestoreLock {
     }
 
     /// Commits a command that the audit log lists as an internal step of the restore.
-    async fn submit_step(&self, audit_text: String, command: Command) -> Result<(), NodeError> {
+    async fn submit_internal_step(
+        &self,
+        audit_text: String,
+        command: Command,
+    ) -> Result<(), NodeError> {
         let control = &self.backups.control;
         control
             .submit_with_record(&self.caller, AuditAction::Internal, audit_text, command)

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 /// How often a node re-evaluates the coverage from what it already knows, without polling its
 /// peers.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const EVALUATION_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node polls its peers while the cluster has a recent backup.
 const POLL_INTERVAL: Duration = Duration::from_secs(600);
 const POLL_INTERVAL_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
@@ -270,7 +270,7 @@ impl Backups {
     /// The latest of the backup times, ignoring 0 (which means none) and times in the future.
     pub(super) fn newest_backup_ms(
         &self,
-        times: impl IntoIterator<Item = u64>,
+        backup_times_ms: impl IntoIterator<Item = u64>,
         now_ms: u64,
     ) -> Option<u64> {
         let schedule = Schedule {
@@ -279,7 +279,10 @@ impl Backups {
             retention_count: 1,
             retention_span: Duration::ZERO,
         };
-        schedule.newest_backup_ms(times.into_iter().filter(|at_ms| *at_ms > 0), now_ms)
+        schedule.newest_backup_ms(
+            backup_times_ms.into_iter().filter(|at_ms| *at_ms > 0),
+            now_ms,
+        )
     }
 
     /// Records the machines' reports. If some machines did not respond, the previous poll's
@@ -293,13 +296,13 @@ impl Backups {
             tracker.last_poll
         };
         let previous_poll = previous_poll.unwrap_or_default();
-        let times = machines
+        let backup_times_ms = machines
             .iter()
             .filter_map(MachineBackups::newest_ms)
             .chain(previous_poll.newest_backup_ms);
         tracker.last_poll = Some(PollResult {
             polled_at_ms: now_ms,
-            newest_backup_ms: self.newest_backup_ms(times, now_ms),
+            newest_backup_ms: self.newest_backup_ms(backup_times_ms, now_ms),
             is_backup_running: machines.iter().any(|machine| !machine.running.is_empty()),
             has_automatic_backups: machines.iter().any(|machine| machine.mode() != MODE_OFF),
             has_configured_destination: previous_poll.has_configured_destination
@@ -372,7 +375,7 @@ impl Worker for Backups {
         {
             Box::pin(self.cluster_status()).await;
         }
-        Wake::Tick(CHECK_INTERVAL)
+        Wake::Tick(EVALUATION_INTERVAL)
     }
 }
 

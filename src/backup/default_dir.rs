@@ -41,7 +41,7 @@ pub(super) struct DefaultDir {
     size_limit: DiskShare,
     /// The free space that backups must leave on the disk.
     backup_headroom: u64,
-    folder_sizes: folder::Sizes,
+    folder_sizes: folder::FolderSizeCache,
     /// A folder of incremental backups that must not be deleted to make room. The full backup that
     /// they build on (their base) is spared too.
     pub spared_folder: Option<PathBuf>,

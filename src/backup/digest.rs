@@ -7,6 +7,7 @@ use ringfort_proto::kv::backup::chain_files::Checksum;
 #[derive(Default)]
 pub(crate) struct FileDigest {
     hasher: IncrementalSha256,
+    /// The number of bytes hashed so far.
     pub bytes: u64,
 }
 

@@ -77,8 +77,8 @@ impl Backups {
         let Some(schedule) = self.schedule() else {
             return Ok(None);
         };
-        let read = move || files::list(&schedule.dir);
-        let files = worker::run_blocking_io("listing backups", read).await?;
+        let list_files = move || files::list(&schedule.dir);
+        let files = worker::run_blocking_io("listing backups", list_files).await?;
         Ok(Some(files.into_iter().map(|(_, file)| file).collect()))
     }
 

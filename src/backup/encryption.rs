@@ -35,7 +35,7 @@ pub(super) fn encrypt_stream(keys: &[AgeKey], mut plaintext: BodyChunks) -> io::
 
     worker::spawn_producer("encrypting a backup", sender.clone(), async move {
         let take_ciphertext = || std::mem::take(&mut *ciphertext.0.lock()).into();
-        let last_chunk = async {
+        let encrypt_all_chunks = async {
             while let Some(chunk) = plaintext.recv().await.transpose()? {
                 let encrypt_chunk = move || Ok(writer.write_all(&chunk).map(|()| writer));
                 writer = worker::run_blocking("encrypting a backup", encrypt_chunk)
@@ -48,7 +48,7 @@ pub(super) fn encrypt_stream(keys: &[AgeKey], mut plaintext: BodyChunks) -> io::
             }
             writer.finish().map(|_| take_ciphertext())
         };
-        let _receiver_dropped = sender.send(last_chunk.await).await;
+        let _receiver_dropped = sender.send(encrypt_all_chunks.await).await;
     });
     Ok(chunks)
 }

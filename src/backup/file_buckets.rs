@@ -62,6 +62,7 @@ impl FileHeader {
         self.key.clone().into_bytes()
     }
 
+    /// Returns the file's key, and the options for uploading it again.
     pub fn parse(self) -> Result<(Key, UploadOptions), NodeError> {
         let key = self.key.into_bytes().ok_or_else(damaged_error)?;
         let options = UploadOptions {

@@ -226,7 +226,7 @@ pub(super) fn prune(schedule: &Schedule, identity: &NodeIdentity, now_ms: u64) -
     // Retain by count instead of by time span. Otherwise extra backups that were made ahead of
     // schedule would all be retained, and could leave no room for the scheduled ones.
     let schedule = &Schedule {
-        retention_count: schedule.scheduled_count(),
+        retention_count: schedule.expected_backup_count(),
         retention_span: std::time::Duration::ZERO,
         ..schedule.clone()
     };

@@ -196,7 +196,7 @@ pub(crate) fn append_deletion(lines: &mut Vec<u8>, key: &Key) -> io::Result<()> 
 }
 
 /// The key of a value line, and whether the line deletes it. The value is not parsed.
-pub(crate) fn key_of_line(line: &[u8]) -> Option<(Vec<u8>, bool)> {
+pub(crate) fn key_and_is_deletion(line: &[u8]) -> Option<(Vec<u8>, bool)> {
     let (to_key, rest): (fn(String) -> SavedKey, _) = match line.strip_prefix(b"{\"key\":") {
         Some(rest) => (SavedKey::Key, rest),
         None => (SavedKey::KeyB64, line.strip_prefix(b"{\"key_b64\":")?),

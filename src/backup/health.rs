@@ -29,7 +29,7 @@ impl Subsystem for Backups {
             Gauge {
                 name: "ringfort_backup_current_timestamp_seconds",
                 help: "The time up to which the increments have every change; 0 without increments.",
-                value: self.current_at_ms().unwrap_or(0) / 1000,
+                value: self.backed_up_until_ms().unwrap_or(0) / 1000,
             },
             counter(
                 "ringfort_backup_increments_total",
@@ -110,8 +110,8 @@ impl Backups {
     fn describe_chains(&self, place: BackupPlace) -> Option<Value> {
         let state = self.control.state();
         let history = state.sections.backup_histories.get(&place.destination())?;
-        let active = state.sections.backup_chains.active(place.destination());
-        let active = active.map(|(_, chain, tip)| {
+        let active_chain = state.sections.backup_chains.active(place.destination());
+        let active_chain = active_chain.map(|(_, chain, tip)| {
             json!({
                 "node": chain.writer,
                 "until": time::rfc3339(chain.current_at_ms),
@@ -121,15 +121,15 @@ impl Backups {
             })
         });
 
-        let interval = self.configuration.current().backup_increment_interval;
-        let holes = history.holes(|_| true, interval.unwrap_or_default());
+        let increment_interval = self.configuration.current().backup_increment_interval;
+        let holes = history.holes(|_| true, increment_interval.unwrap_or_default());
         let holes = holes.into_iter().map(|hole| {
             let until = (hole.end < u64::MAX).then(|| time::rfc3339(hole.end));
             json!({ "since": time::rfc3339(hole.start), "until": until })
         });
         Some(json!({
             "kind": place,
-            "active": active,
+            "active": active_chain,
             "holes": Vec::from_iter(holes),
             "damaged": history.damage.len(),
             "epoch": history.clock_epoch,

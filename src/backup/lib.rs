@@ -401,7 +401,7 @@ impl Backups {
                     throttle: &throttle,
                     has_values: &has_values,
                     job: &job,
-                    row_weight: planned.row_weight(),
+                    row_weight: planned.average_row_weight(),
                 };
                 write_result = save_planned_bucket(
                     writer,
@@ -535,7 +535,7 @@ async fn save_planned_bucket(
         ))
         .await?
     } else {
-        save_bucket(
+        save_header_and_values(
             writer,
             header,
             export_lines_of(bucket),
@@ -549,7 +549,7 @@ async fn save_planned_bucket(
         let header = Record::Refused {
             register: name.clone(),
         };
-        writer = save_bucket(
+        writer = save_header_and_values(
             writer,
             header,
             export_lines_of(refused_writes_bucket),
@@ -559,7 +559,7 @@ async fn save_planned_bucket(
         .await?;
     }
     if let Some(archives_bucket) = state.archives_bucket_of(bucket.id) {
-        writer = save_bucket(
+        writer = save_header_and_values(
             writer,
             Record::Archives {},
             export_lines_of(archives_bucket),
@@ -574,7 +574,7 @@ async fn save_planned_bucket(
 /// Writes a bucket's header and values. If `min_timestamp` is set, also writes a
 /// [`Record::Versions`] line with the values' highest timestamp, or with `min_timestamp` if that is
 /// higher. `min_timestamp` is the bucket's lower bound for the timestamps of new writes.
-async fn save_bucket(
+async fn save_header_and_values(
     mut writer: Writer,
     header: Record,
     mut lines: BackupLines,

@@ -41,7 +41,7 @@ impl PlannedBucket {
     }
 
     /// The average weight of a row (a value or a file chunk), including `ROW_WEIGHT`.
-    pub fn row_weight(&self) -> u64 {
+    pub fn average_row_weight(&self) -> u64 {
         self.weight() / self.size.keys.max(1)
     }
 }

@@ -61,6 +61,7 @@ impl BackupProgress {
 
 /// The progress of one backup or restore. [`Jobs`] lists the job until its last handle is dropped.
 pub(super) struct Job {
+    /// See [`BackupProgress::name`].
     name: String,
     step_progress: Mutex<StepProgress>,
     opened_buckets: Mutex<Vec<String>>,

@@ -630,7 +630,7 @@ impl Restore {
             vec![targets]
         };
 
-        let mut final_stage = Default::default();
+        let mut final_stage_buckets = Default::default();
         for (stage_index, stage) in stages.iter().enumerate() {
             for target in stage {
                 report.stored += cursor.store_bucket(
@@ -659,7 +659,7 @@ impl Restore {
                 runtime.block_on(lock.open_buckets(&report.made, &filled_buckets))?;
                 job.record_opened(filled_buckets.into_keys());
             } else {
-                final_stage = filled_buckets;
+                final_stage_buckets = filled_buckets;
             }
         }
 
@@ -672,7 +672,7 @@ impl Restore {
             &lock.replaced_bucket,
             describe_rejected_rows(&import_report).first(),
         ) {
-            (None, _) => runtime.block_on(lock.finish(&final_stage))?,
+            (None, _) => runtime.block_on(lock.finish(&final_stage_buckets))?,
             (Some(_), None) if client_tx.is_closed() => return Err(NodeError::Unconfirmed),
             (Some(name), None) => {
                 // The values were written to a staging bucket, which now replaces the bucket
@@ -688,7 +688,11 @@ impl Restore {
                 if self.options.suspends_app && has_app {
                     runtime.block_on(backups.suspend_app(caller, report))?;
                 }
-                runtime.block_on(Box::pin(self.switch_to_staging(name, &final_stage, report)))?;
+                runtime.block_on(Box::pin(self.switch_to_staging(
+                    name,
+                    &final_stage_buckets,
+                    report,
+                )))?;
             }
             (Some(_), Some(first_rejected)) => {
                 let why = format!(

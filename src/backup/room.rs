@@ -92,13 +92,13 @@ pub(super) enum DestinationSpace {
 pub(super) struct OwnIncrements {
     dir: PathBuf,
     identity: NodeIdentity,
-    sizes: folder::Sizes,
+    sizes: folder::FolderSizeCache,
     spared_folder: Option<PathBuf>,
 }
 
 impl OwnIncrements {
     /// The folders that may be deleted, the oldest first, with their sizes.
-    fn deletable(&self) -> io::Result<Vec<(PathBuf, u64)>> {
+    fn deletable_folders(&self) -> io::Result<Vec<(PathBuf, u64)>> {
         let mut folders = self.sizes.measure(&self.dir)?;
         folders.retain(|path, _| Some(path) != self.spared_folder.as_ref());
         let bases = files::list_local_backups(&self.dir, &self.identity)?;
@@ -110,8 +110,8 @@ impl OwnIncrements {
     }
 
     /// Deletes folders to free `bytes`. If that is impossible, deletes nothing and returns false.
-    fn free(&self, mut bytes: u64) -> io::Result<bool> {
-        let folders = self.deletable()?;
+    fn delete_to_free(&self, mut bytes: u64) -> io::Result<bool> {
+        let folders = self.deletable_folders()?;
         if folders.iter().map(|(_, size)| size).sum::<u64>() < bytes {
             return Ok(false);
         }
@@ -147,7 +147,7 @@ impl Backups {
 impl DestinationSpace {
     /// Prevents the deletion of this folder of increments, and of the full backup that they build
     /// on, when room is made.
-    pub fn sparing(mut self, folder: PathBuf) -> Self {
+    pub fn with_spared_folder(mut self, folder: PathBuf) -> Self {
         match &mut self {
             Self::Configured(_, increments) => increments.spared_folder = Some(folder),
             Self::Default(dir) => dir.spared_folder = Some(folder),
@@ -160,7 +160,11 @@ impl DestinationSpace {
     pub fn obtainable_bytes(&self) -> io::Result<u64> {
         match self {
             Self::Configured(budget, increments) => {
-                let deletable_bytes = increments.deletable()?.iter().map(|(_, size)| size).sum();
+                let deletable_bytes = increments
+                    .deletable_folders()?
+                    .iter()
+                    .map(|(_, size)| size)
+                    .sum();
                 Ok(budget.available_bytes()?.saturating_add(deletable_bytes))
             }
             Self::Default(dir) => dir.obtainable_bytes(),
@@ -174,7 +178,7 @@ impl DestinationSpace {
             Self::Configured(budget, increments) => {
                 match bytes.saturating_sub(budget.available_bytes()?) {
                     0 => Ok(true),
-                    shortfall => increments.free(shortfall),
+                    shortfall => increments.delete_to_free(shortfall),
                 }
             }
             Self::Default(dir) => dir.make_room(bytes),

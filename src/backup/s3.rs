@@ -67,6 +67,7 @@ pub struct S3Backups {
     /// What this node tells its peers about its uploads.
     announcement: Mutex<UploadAnnouncement>,
     upload_count: AtomicU64,
+    /// The number of this node's failed uploads.
     failure_count: AtomicU64,
 }
 
@@ -247,7 +248,7 @@ impl S3Backups {
             let job = self.backups.start_restore_job(&options, object.bytes);
 
             let mut download = self.client(folder, TRANSFER_RETRY_PERIOD).download(object);
-            let (chunk_tx, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
+            let (chunk_tx, chunk_rx) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
             let download_chunks = async {
                 while let Some(chunk) = download.next().await? {
                     job.advance(chunk.len() as u64);
@@ -262,7 +263,7 @@ impl S3Backups {
                 Arc::clone(&job),
                 caller,
                 options,
-                body,
+                chunk_rx,
             ));
             tokio::try_join!(biased; download_chunks, receive_backup).map(|((), restore)| restore)
         };

@@ -47,7 +47,7 @@ pub trait BaseWriter: Send + Sync + 'static {
     fn check_interval() -> Duration;
 
     /// Waits for an event that may have made a backup due before the next check.
-    fn backup_needed(&self) -> impl Future<Output = ()> + Send {
+    fn wait_until_backup_needed(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
@@ -168,13 +168,17 @@ impl<W: BaseWriter> Scheduler<W> {
             || current.backup_keys.is_empty() != previous.backup_keys.is_empty()
     }
 
-    async fn settings_changed(&self, previous: &Settings) {
+    async fn wait_for_settings_change(&self, previous: &Settings) {
         let mut settings = self.0.backups().configuration.watch();
-        let has_changed = settings.wait_for(|current| Self::must_reset(previous, current));
-        let _configuration_outlives_workers = has_changed.await.is_ok();
+        let settings_change = settings.wait_for(|current| Self::must_reset(previous, current));
+        let _configuration_outlives_workers = settings_change.await.is_ok();
     }
 
-    async fn attempt(&self, schedule: &Schedule<W::Location>, run: &mut SchedulerRun<W::State>) {
+    async fn run_attempt(
+        &self,
+        schedule: &Schedule<W::Location>,
+        run: &mut SchedulerRun<W::State>,
+    ) {
         // A restore defers the backup, but does not hold back the alarm for an overdue one. The
         // restored buckets may already accept writes, and no backup covers those writes.
         let is_restoring = self
@@ -195,7 +199,7 @@ impl<W: BaseWriter> Scheduler<W> {
         );
         let result = tokio::select! {
             result = write => result,
-            () = self.settings_changed(&run.settings) => Ok(AttemptOutcome::Deferred),
+            () = self.wait_for_settings_change(&run.settings) => Ok(AttemptOutcome::Deferred),
         };
         self.0.clean_up(&mut run.writer_state).await;
 
@@ -217,12 +221,16 @@ impl<W: BaseWriter> Scheduler<W> {
                     duration: started_at.elapsed(),
                 };
                 run.retry_at = time::mono() + W::retry_delay(schedule, &failure);
-                self.report(schedule, &failure);
+                self.report_failure(schedule, &failure);
             }
         }
     }
 
-    fn report(&self, schedule: &Schedule<W::Location>, Failure { error, count, .. }: &Failure) {
+    fn report_failure(
+        &self,
+        schedule: &Schedule<W::Location>,
+        Failure { error, count, .. }: &Failure,
+    ) {
         // A first attempt may fail only because the nodes are starting together, and cannot reach
         // each other yet.
         if *count == 1 && !W::is_destination_error(schedule, error) {
@@ -249,7 +257,7 @@ impl<W: BaseWriter> Worker<Option<SchedulerRun<W::State>>> for Scheduler<W> {
             let Some(schedule) = W::schedule(&settings) else {
                 return Wake::Signal;
             };
-            self.attempt(schedule, run).await;
+            self.run_attempt(schedule, run).await;
             return Wake::After(W::check_interval());
         }
 
@@ -269,8 +277,8 @@ impl<W: BaseWriter> Worker<Option<SchedulerRun<W::State>>> for Scheduler<W> {
     async fn signal(&self, progress: &mut Option<SchedulerRun<W::State>>) {
         let Some(run) = progress else { return };
         tokio::select! {
-            () = self.settings_changed(&run.settings) => {}
-            () = self.0.backup_needed() => {}
+            () = self.wait_for_settings_change(&run.settings) => {}
+            () = self.0.wait_until_backup_needed() => {}
         }
     }
 

@@ -100,6 +100,7 @@ impl MachineBackups {
         })
     }
 
+    /// The start time of the newest backup that this machine reports, in Unix milliseconds.
     pub(super) fn newest_ms(&self) -> Option<u64> {
         let newest_time = if self.mode.is_some() {
             self.newest_backup_at.as_ref()?

@@ -49,7 +49,7 @@ impl MemoryCgroup {
 
     /// The lowest memory limit of this cgroup and its ancestors, in bytes, if there is one.
     pub fn limit_bytes(&self) -> Option<u64> {
-        let own_limit = |group: &Path| {
+        let read_group_limit = |group: &Path| {
             let file_names = ["memory.max", "memory.limit_in_bytes"];
             file_names.iter().find_map(|name| {
                 read_kernel_file(group.join(name))
@@ -58,7 +58,7 @@ impl MemoryCgroup {
                     .ok()
             })
         };
-        let limit = self.0.ancestors().filter_map(own_limit).min()?;
+        let limit = self.0.ancestors().filter_map(read_group_limit).min()?;
 
         // cgroup v1 reports "no limit" as a huge number.
         (limit < 1 << 60).then_some(limit)

@@ -119,12 +119,12 @@ impl ImportLimit {
 
 fn strip_gzip_layers<'a>(
     reader: impl Read + 'a,
-    limit: Option<ImportLimit>,
+    import_limit: Option<ImportLimit>,
 ) -> io::Result<Box<dyn Read + 'a>> {
-    let file_bytes = Rc::new(Cell::new(0));
+    let compressed_bytes_read = Rc::new(Cell::new(0));
     let (mut head, mut content) = peek(CountingReader {
         reader,
-        bytes_read: Rc::clone(&file_bytes),
+        bytes_read: Rc::clone(&compressed_bytes_read),
     })?;
 
     for _ in 0..GZIP_LAYERS_MAX {
@@ -133,8 +133,8 @@ fn strip_gzip_layers<'a>(
             (head, content) = peek(GzipLayer {
                 decoder,
                 output_bytes: 0,
-                file_bytes: Rc::clone(&file_bytes),
-                limit,
+                compressed_bytes_read: Rc::clone(&compressed_bytes_read),
+                import_limit,
             })?;
         }
     }
@@ -207,8 +207,8 @@ struct GzipLayer<R> {
     /// How many bytes this layer has produced.
     output_bytes: u64,
     /// How many bytes have been read from the original, compressed file.
-    file_bytes: Rc<Cell<u64>>,
-    limit: Option<ImportLimit>,
+    compressed_bytes_read: Rc<Cell<u64>>,
+    import_limit: Option<ImportLimit>,
 }
 
 impl<R: Read> Read for GzipLayer<R> {
@@ -216,12 +216,15 @@ impl<R: Read> Read for GzipLayer<R> {
         let len = self.decoder.read(buffer).map_err(explain_gzip_error)?;
         self.output_bytes += len as u64;
 
-        if let Some(limit) = self.limit {
-            limit.check(self.output_bytes, "unpack it first (`gunzip`)")?;
+        if let Some(import_limit) = self.import_limit {
+            import_limit.check(self.output_bytes, "unpack it first (`gunzip`)")?;
         }
         if self.output_bytes
-            > EXPANSION_CHECK_THRESHOLD_BYTES
-                .max(self.file_bytes.get().saturating_mul(EXPANSION_MAX))
+            > EXPANSION_CHECK_THRESHOLD_BYTES.max(
+                self.compressed_bytes_read
+                    .get()
+                    .saturating_mul(EXPANSION_MAX),
+            )
         {
             let advice = format!(
                 "this file expands more than {EXPANSION_MAX} times; unpack it first (`gunzip`)"

@@ -101,16 +101,16 @@ pub fn read(path: &Path, bytes_max: usize, privacy: Privacy) -> Result<Vec<u8>, 
     // Check again, because the file may have been replaced in between.
     let metadata = file.metadata().map_err(io_error)?;
     check_regular(path, &metadata)?;
-    let file_system = rustix::fs::fstatfs(&file)
+    let file_system_type = rustix::fs::fstatfs(&file)
         .map_err(|errno| io_error(errno.into()))?
         .f_type;
-    if KERNEL_FILE_SYSTEMS.contains(&file_system) {
+    if KERNEL_FILE_SYSTEMS.contains(&file_system_type) {
         return Err(FileError::NotRegular {
             path: path.to_owned(),
             what: "a file of the kernel's",
         });
     }
-    check_mode(path, &metadata, privacy)?;
+    check_mode_and_owner(path, &metadata, privacy)?;
 
     let mut bytes = Vec::new();
     file.take(bytes_max as u64 + 1)
@@ -177,7 +177,7 @@ impl FileAccess {
     }
 }
 
-fn check_mode(
+fn check_mode_and_owner(
     path: &Path,
     metadata: &std::fs::Metadata,
     privacy: Privacy,

@@ -20,7 +20,7 @@ pub fn limit() -> Option<u64> {
 
 /// Returns a sentence that explains why a node cannot run under `limit`, or `None` if the limit is
 /// high enough.
-pub fn explain_refused_start(limit: Option<u64>) -> Option<String> {
+pub fn explain_startup_failure(limit: Option<u64>) -> Option<String> {
     let limit = limit.filter(|limit| *limit < FILE_BYTES_NEEDED)?;
     let needed_mib = FILE_BYTES_NEEDED / (1024 * 1024);
     Some(format!(
@@ -64,12 +64,12 @@ mod tests {
     fn a_node_refuses_to_start_only_if_the_limit_is_too_low() {
         assert_eq!(
             [
-                super::explain_refused_start(None),
-                super::explain_refused_start(Some(FILE_BYTES_NEEDED))
+                super::explain_startup_failure(None),
+                super::explain_startup_failure(Some(FILE_BYTES_NEEDED))
             ],
             [None, None]
         );
-        let message = super::explain_refused_start(Some(FILE_BYTES_NEEDED - 1)).unwrap();
+        let message = super::explain_startup_failure(Some(FILE_BYTES_NEEDED - 1)).unwrap();
         assert!(message.contains("nothing was changed"), "{message}");
         assert!(message.contains("134217727 bytes"), "{message}");
     }

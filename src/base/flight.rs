@@ -25,7 +25,7 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{CRASH_BACKTRACE_BYTES, SUPERVISOR_LOG_BYTES};
+use crate::limits::{CRASH_BACKTRACE_BYTES_MAX, SUPERVISOR_LOG_BYTES_MAX};
 use crate::{codec, memory};
 
 pub mod supervisor_log;
@@ -59,7 +59,7 @@ mod word {
     pub const EVENT_END: usize = 5;
     pub const LAST_REPORTED_PANIC: usize = 6;
     /// A flag that the worker sets when it starts to read the supervisor's log lines.
-    pub const WORKER_READS_LOG: usize = 7;
+    pub const SUPERVISOR_LOG_READER_FLAG: usize = 7;
     pub const SLOT_LENGTHS: usize = 8;
     pub const RUNNING_COUNTS: usize = 16;
     pub const DONE_COUNTS: usize = 24;
@@ -71,9 +71,9 @@ const SLOTS_OFFSET: u64 = EVENTS_OFFSET + CRASH_BUFFER_EVENT_BYTES;
 const IDENTITY_BYTES: u64 = 4096;
 const MEMBERS_BYTES: u64 = 32 * 1024;
 /// Room for a panic's backtrace and its other fields.
-const PANIC_BYTES: u64 = CRASH_BACKTRACE_BYTES as u64 + 16 * 1024;
+const PANIC_BYTES: u64 = CRASH_BACKTRACE_BYTES_MAX as u64 + 16 * 1024;
 const SUPERVISOR_LOG_OFFSET: u64 = SLOTS_OFFSET + IDENTITY_BYTES + MEMBERS_BYTES + PANIC_BYTES;
-const CRASH_BUFFER_BYTES: u64 = SUPERVISOR_LOG_OFFSET + SUPERVISOR_LOG_BYTES;
+const CRASH_BUFFER_BYTES: u64 = SUPERVISOR_LOG_OFFSET + SUPERVISOR_LOG_BYTES_MAX;
 const PANIC_MESSAGE_BYTES_MAX: usize = 8192;
 
 /// The worker's lifecycle stage.
@@ -162,6 +162,7 @@ pub struct Heartbeats {
 /// How many operations of one kind are running, and how many have finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct WorkInProgress {
+    // The name of the operation kind, such as `get`.
     pub what: String,
     pub running: u64,
     pub done: u64,
@@ -252,20 +253,19 @@ impl CrashBuffer {
     /// Reads the whole buffer, and leaves out slots that are torn or in another format.
     pub fn crash_context(&self) -> CrashContext {
         let identity: Option<WorkerIdentity> = self.read_slot(Slot::Identity);
-        let names = identity
+        let kind_names = identity
             .as_ref()
             .map(|identity| identity.operation_names.clone())
             .unwrap_or_default();
-        let work_in_progress =
-            names
-                .into_iter()
-                .take(OPERATION_KINDS)
-                .enumerate()
-                .map(|(kind, what)| WorkInProgress {
-                    what,
-                    running: self.word(word::RUNNING_COUNTS + kind),
-                    done: self.word(word::DONE_COUNTS + kind),
-                });
+        let work_in_progress = kind_names
+            .into_iter()
+            .take(OPERATION_KINDS)
+            .enumerate()
+            .map(|(kind, what)| WorkInProgress {
+                what,
+                running: self.word(word::RUNNING_COUNTS + kind),
+                done: self.word(word::DONE_COUNTS + kind),
+            });
         CrashContext {
             work_in_progress: work_in_progress.collect(),
             members: self.read_slot(Slot::Members).unwrap_or_default(),
@@ -384,11 +384,11 @@ impl WorkerBuffer {
     }
 
     fn write_slot<T: Serialize>(&self, slot: Slot, value: &T) {
-        let (word, slot_offset, capacity) = slot.layout();
+        let (length_word, slot_offset, capacity) = slot.layout();
         let bytes = codec::encode_checked(SLOT_VERSION, CHECKSUM_CONTEXT, value);
         let length = bytes.len() as u64;
 
-        if let Some(word) = self.word(word)
+        if let Some(word) = self.word(length_word)
             && length <= capacity
         {
             // The length is zero during the write, so a crash in between leaves an empty slot.
@@ -512,10 +512,10 @@ pub fn current_crash_context() -> Option<CrashContext> {
 pub struct OperationGuard(usize);
 
 #[must_use]
-pub fn begin_operation(kind: usize) -> OperationGuard {
-    let kind = kind.min(OPERATION_KINDS - 1);
-    add_to_word(word::RUNNING_COUNTS + kind, 1);
-    OperationGuard(kind)
+pub fn begin_operation(kind_index: usize) -> OperationGuard {
+    let kind_index = kind_index.min(OPERATION_KINDS - 1);
+    add_to_word(word::RUNNING_COUNTS + kind_index, 1);
+    OperationGuard(kind_index)
 }
 
 impl Drop for OperationGuard {
@@ -538,7 +538,7 @@ impl PanicRecord {
             message: truncate_text(self.message, PANIC_MESSAGE_BYTES_MAX),
             thread: truncate_text(self.thread, 256),
             task: self.task.map(|task| truncate_text(task, 256)),
-            backtrace: truncate_text(self.backtrace, CRASH_BACKTRACE_BYTES),
+            backtrace: truncate_text(self.backtrace, CRASH_BACKTRACE_BYTES_MAX),
             ..self
         }
     }
@@ -556,7 +556,7 @@ mod tests {
         CHECKSUM_CONTEXT, CRASH_BUFFER_LOG_BYTES, CrashBuffer, Heartbeats, PanicRecord,
         SLOT_VERSION, Slot, Stage, WorkerBuffer, WorkerIdentity, create_buffer, word,
     };
-    use crate::limits::CRASH_BACKTRACE_BYTES;
+    use crate::limits::CRASH_BACKTRACE_BYTES_MAX;
     use crate::{codec, memory};
 
     pub(super) fn buffer_handles() -> (CrashBuffer, WorkerBuffer) {
@@ -581,7 +581,7 @@ mod tests {
         let (supervisor_buffer, buffer) = buffer_handles();
         assert!(super::WORKER_BUFFER.set(buffer).is_ok());
         let mut poll_count = 0;
-        let mut beats_after = |name, kind| {
+        let mut heartbeats_after_poll = |name, kind| {
             tasks::track_running(tasks::group_named(name, kind))
                 .start_poll()
                 .finish();
@@ -589,13 +589,13 @@ mod tests {
             supervisor_buffer.heartbeats().runtime
         };
         assert_eq!(
-            beats_after("request", Kind::Once),
+            heartbeats_after_poll("request", Kind::Once),
             0,
             "this runtime has no heartbeat task so far"
         );
         super::record_runtime_heartbeat();
-        assert_eq!(beats_after("request", Kind::Once), 2);
-        assert_eq!(beats_after("import", Kind::Blocking), 2);
+        assert_eq!(heartbeats_after_poll("request", Kind::Once), 2);
+        assert_eq!(heartbeats_after_poll("import", Kind::Blocking), 2);
     }
 
     #[test]
@@ -652,7 +652,7 @@ mod tests {
     #[test]
     fn a_long_panic_record_is_truncated_to_fit_and_a_torn_record_is_ignored() {
         let (supervisor_buffer, buffer) = buffer_handles();
-        let long_text = "é".repeat(CRASH_BACKTRACE_BYTES);
+        let long_text = "é".repeat(CRASH_BACKTRACE_BYTES_MAX);
         let record = PanicRecord {
             at_ms: 1,
             number: 1,

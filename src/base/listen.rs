@@ -13,6 +13,7 @@ pub const WILDCARD_URL: &str = "https://0.0.0.0:7480";
 pub struct Listen {
     /// Port 0 lets the system choose.
     pub address: SocketAddr,
+    /// True for HTTPS, false for plain HTTP.
     pub tls: bool,
 }
 

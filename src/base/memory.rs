@@ -17,13 +17,13 @@ use rustix::process::Signal;
 /// the process. Children inherit this. Call it once, before the process has threads.
 pub fn ignore_sigxfsz() {
     /// `SIG_IGN` of `signal.h`.
-    const IGNORE: usize = 1;
+    const SIG_IGN_HANDLER: usize = 1;
     unsafe extern "C" {
         fn signal(number: c_int, handler: usize) -> usize;
     }
     // SAFETY: `SIG_IGN` is not a function, so none of our code runs in a signal handler. The kernel
     // refuses an invalid number.
-    let _previous_handler = unsafe { signal(Signal::XFSZ.as_raw(), IGNORE) };
+    let _previous_handler = unsafe { signal(Signal::XFSZ.as_raw(), SIG_IGN_HANDLER) };
 }
 
 /// Maps the first `word_count` 64-bit words of a file as atomics that processes share. The mapping
@@ -31,8 +31,8 @@ pub fn ignore_sigxfsz() {
 /// must be sealed against shrinking (`F_SEAL_SHRINK`).
 pub fn map_shared_words(file: &std::fs::File, word_count: usize) -> Option<&'static [AtomicU64]> {
     /// `PROT_READ | PROT_WRITE` and `MAP_SHARED` of `sys/mman.h`.
-    const READ_WRITE: c_int = 3;
-    const SHARED: c_int = 1;
+    const PROT_READ_WRITE: c_int = 3;
+    const MAP_SHARED: c_int = 1;
     unsafe extern "C" {
         fn mmap(
             address: *mut c_void,
@@ -55,8 +55,8 @@ pub fn map_shared_words(file: &std::fs::File, word_count: usize) -> Option<&'sta
         mmap(
             std::ptr::null_mut(),
             bytes,
-            READ_WRITE,
-            SHARED,
+            PROT_READ_WRITE,
+            MAP_SHARED,
             file.as_raw_fd(),
             0,
         )

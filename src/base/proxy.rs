@@ -100,7 +100,7 @@ pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
 
 /// Whether `address` (`HOST:PORT`) bypasses the proxy because it matches `entry`, one item of the
 /// setting `call_direct`. An entry is a `HOST:PORT`, a host, or a domain with a leading dot.
-pub fn is_exempt(entry: &str, address: &str) -> bool {
+pub fn bypasses_proxy(entry: &str, address: &str) -> bool {
     let entry = entry.to_ascii_lowercase();
     let address = address.to_ascii_lowercase();
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
@@ -140,10 +140,10 @@ mod tests {
     #[test]
     fn an_exemption_matches_only_whole_dns_labels() {
         for entry in ["erp.site.example", "ERP.site.example:443", ".site.example"] {
-            assert!(is_exempt(entry, "erp.site.example:443"), "{entry}");
+            assert!(bypasses_proxy(entry, "erp.site.example:443"), "{entry}");
         }
         for entry in ["site.example", "erp.site.example:80", ".ite.example"] {
-            assert!(!is_exempt(entry, "erp.site.example:443"), "{entry}");
+            assert!(!bypasses_proxy(entry, "erp.site.example:443"), "{entry}");
         }
     }
 }

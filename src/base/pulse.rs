@@ -105,9 +105,9 @@ pub fn pause_count() -> u64 {
 pub fn last_pause_within(window: Duration) -> Duration {
     let _pause_count = pause_count();
     let pause_end = LAST_PAUSE_END_MS.load(Ordering::SeqCst);
-    let is_within =
+    let is_within_window =
         decode_time(pause_end).is_some_and(|pause_end| Uptime::now() < pause_end + window);
-    if is_within {
+    if is_within_window {
         Duration::from_millis(LAST_PAUSE_LENGTH_MS.load(Ordering::SeqCst))
     } else {
         Duration::ZERO

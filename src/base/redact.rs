@@ -51,10 +51,13 @@ pub fn without_credentials(text: &str) -> String {
                     .and_then(|c| c.chars().next())
                     .map_or(1, char::len_utf8)
         });
-        let (before, user) = part.split_at(user_start);
+        let (before, userinfo) = part.split_at(user_start);
         redacted.push_str(before);
-        let is_login = user.strip_prefix("mailto:").unwrap_or(user).contains(':');
-        redacted.push_str(if is_login { "…" } else { user });
+        let has_password = userinfo
+            .strip_prefix("mailto:")
+            .unwrap_or(userinfo)
+            .contains(':');
+        redacted.push_str(if has_password { "…" } else { userinfo });
         redacted.push('@');
     }
     redacted
@@ -141,8 +144,8 @@ fn redact_urls(text: &str) -> String {
         let url_end = rest
             .find(|c: char| c.is_whitespace() || matches!(c, '`' | '"'))
             .unwrap_or(rest.len());
-        let (address, after) = rest.split_at(url_end);
-        if let Some((path, _query)) = address.split_once('?') {
+        let (url_rest, after) = rest.split_at(url_end);
+        if let Some((path, _query)) = url_rest.split_once('?') {
             redacted.push_str(path);
             redacted.push_str("?…");
             rest = after;

@@ -23,19 +23,19 @@ pub fn own() -> &'static str {
     })
 }
 
-/// Whether `name` is a valid release number.
-pub fn is_valid(name: &str) -> bool {
-    Version::parse(name).is_ok()
+/// Whether `release` is a valid release number.
+pub fn is_valid(release: &str) -> bool {
+    Version::parse(release).is_ok()
 }
 
-/// Whether this program can work with a peer or a launcher of release `name`.
-pub fn is_supported(name: &str) -> bool {
-    !is_newer(OLDEST_PEER, name)
+/// Whether this program can work with a peer or a launcher of release `release`.
+pub fn is_supported(release: &str) -> bool {
+    !is_newer(OLDEST_PEER, release)
 }
 
-/// Whether `name` is a pre-release, such as `1.0.0-rc.1`.
-pub fn is_pre_release(name: &str) -> bool {
-    Version::parse(name).is_ok_and(|version| !version.pre.is_empty())
+/// Whether `release` is a pre-release, such as `1.0.0-rc.1`.
+pub fn is_pre_release(release: &str) -> bool {
+    Version::parse(release).is_ok_and(|version| !version.pre.is_empty())
 }
 
 /// Whether `candidate` is a newer release than `baseline`. A string that is not a valid release

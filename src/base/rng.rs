@@ -8,6 +8,7 @@ pub fn fill(bytes: &mut [u8]) -> io::Result<()> {
     getrandom::fill(bytes).map_err(io::Error::other)
 }
 
+/// Returns `N` random bytes.
 pub fn array<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     fill(&mut bytes)?;
@@ -24,6 +25,7 @@ pub fn nonzero_u64() -> io::Result<u64> {
     }
 }
 
+/// Returns a random 128-bit number.
 pub fn u128() -> io::Result<u128> {
     Ok(u128::from_le_bytes(array()?))
 }

@@ -42,7 +42,8 @@ pub fn system_clock_ms() -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Reads the standard library's monotonic clock, which stops while the machine is suspended.
+/// Reads the standard library's monotonic clock, which stops while the machine is suspended. Unlike
+/// [`MonotonicTime::now`], it returns an [`Instant`].
 #[expect(
     clippy::disallowed_methods,
     reason = "the one reader of the monotonic clock"

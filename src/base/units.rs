@@ -4,23 +4,23 @@ use std::borrow::Borrow;
 use std::num::ParseIntError;
 
 /// Units of a size, each 1024 times the one before.
-const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+const SIZE_UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 /// Formats a size in the largest unit that fits: `12 B`, `3.4 KiB`, `567 MiB`.
 pub fn size(bytes: impl Borrow<u64>) -> String {
     let bytes = *bytes.borrow();
     let mut unit_index = 0;
     let mut unit_bytes = 1_u64;
-    while unit_index + 1 < UNITS.len() && bytes / unit_bytes >= 1024 {
+    while unit_index + 1 < SIZE_UNITS.len() && bytes / unit_bytes >= 1024 {
         (unit_index, unit_bytes) = (unit_index + 1, unit_bytes * 1024);
     }
 
-    let name = UNITS.get(unit_index).copied().unwrap_or_default();
+    let unit_name = SIZE_UNITS.get(unit_index).copied().unwrap_or_default();
     let tenths = u128::from(bytes) * 10 / u128::from(unit_bytes);
     match (unit_index, tenths) {
-        (0, _) => format!("{bytes} {name}"),
-        (_, 0..1000) => format!("{}.{} {name}", tenths / 10, tenths % 10),
-        _ => format!("{} {name}", tenths / 10),
+        (0, _) => format!("{bytes} {unit_name}"),
+        (_, 0..1000) => format!("{}.{} {unit_name}", tenths / 10, tenths % 10),
+        _ => format!("{} {unit_name}", tenths / 10),
     }
 }
 
@@ -94,7 +94,7 @@ pub fn short_duration(ms: u64) -> String {
         .into_iter()
         .find(|(unit_ms, _)| ms > 0 && ms.is_multiple_of(*unit_ms));
     match dividing_unit {
-        Some((unit_ms, name)) => format!("{}{name}", ms / unit_ms),
+        Some((unit_ms, unit_name)) => format!("{}{unit_name}", ms / unit_ms),
         None => format!("{ms}ms"),
     }
 }
@@ -117,7 +117,7 @@ pub enum ParseDurationError {
 pub fn parse_duration_ms(text: &str) -> Result<u64, ParseDurationError> {
     let digit_count = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digit_count);
-    let factor: u64 = match unit {
+    let unit_ms: u64 = match unit {
         "ms" => 1,
         "s" => 1000,
         "m" => 60_000,
@@ -134,7 +134,7 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, ParseDurationError> {
             source,
         })?;
     number
-        .checked_mul(factor)
+        .checked_mul(unit_ms)
         .ok_or_else(|| ParseDurationError::Overflow { text: text.into() })
 }
 

@@ -35,7 +35,7 @@ fn descriptor_number(path: &Path) -> Option<usize> {
 
 /// Duplicates the descriptor of a standard stream. Opening the stream by its name would lose its
 /// position, and fails for a socket or another user's pipe.
-fn duplicate(stream: impl AsFd) -> io::Result<File> {
+fn duplicate_stream(stream: impl AsFd) -> io::Result<File> {
     stream.as_fd().try_clone_to_owned().map(File::from)
 }
 
@@ -77,7 +77,7 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 pub fn open(path: &Path) -> io::Result<File> {
     let is_stdin = path == Path::new("-") || descriptor_number(path) == Some(0);
     let file = if is_stdin {
-        duplicate(io::stdin())
+        duplicate_stream(io::stdin())
     } else {
         File::open(path)
     }?;
@@ -173,16 +173,19 @@ impl Output {
 
     fn open(path: &Path, privacy: Privacy, is_resumable: bool) -> io::Result<Self> {
         let target = follow_links(path)?;
-        let stream = |file| Self {
+        let to_stream_output = |file| Self {
             file,
             kind: OutputKind::Stream,
         };
 
         match descriptor_number(&target) {
-            _ if is_stdout(&target) => return duplicate(io::stdout()).map(stream),
-            Some(2) => return duplicate(io::stderr()).map(stream),
+            _ if is_stdout(&target) => return duplicate_stream(io::stdout()).map(to_stream_output),
+            Some(2) => return duplicate_stream(io::stderr()).map(to_stream_output),
             _ if is_kernel_link(&target) => {
-                return File::options().append(true).open(&target).map(stream);
+                return File::options()
+                    .append(true)
+                    .open(&target)
+                    .map(to_stream_output);
             }
             _ if target.is_dir() || target.as_os_str().as_bytes().ends_with(b"/") => {
                 return Err(directory_error());
@@ -192,16 +195,16 @@ impl Output {
 
         let file = match open_no_follow(&target, OFlags::WRONLY, 0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Self::stage(target, privacy, None, is_resumable);
+                return Self::open_staged(target, privacy, None, is_resumable);
             }
             open_result => open_result?,
         };
         let old_metadata = file.metadata()?;
         if !old_metadata.is_file() {
-            return Ok(stream(file));
+            return Ok(to_stream_output(file));
         }
 
-        match Self::stage(target, privacy, Some(&old_metadata), is_resumable) {
+        match Self::open_staged(target, privacy, Some(&old_metadata), is_resumable) {
             Err(error)
                 if [
                     io::ErrorKind::PermissionDenied,
@@ -223,7 +226,7 @@ impl Output {
 
     /// Creates `TARGET.part`. With `is_resumable`, opens the `.part` file that an interrupted
     /// command left, if there is one.
-    fn stage(
+    fn open_staged(
         target: PathBuf,
         privacy: Privacy,
         old_metadata: Option<&Metadata>,

@@ -367,10 +367,10 @@ pub async fn print_claim_code(client: &Client, as_json: bool) -> CommandResult {
         return Err(Failure::new(Exit::NoInput, message));
     };
 
-    let page = if url.is_empty() { "the console" } else { &url };
+    let url_or_fallback = if url.is_empty() { "the console" } else { &url };
     output::line(code);
     output::note(format_args!(
-        "open {page} in a browser and enter it there to make the first user"
+        "open {url_or_fallback} in a browser and enter it there to make the first user"
     ));
     Ok(())
 }

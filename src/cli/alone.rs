@@ -111,7 +111,7 @@ pub async fn alone(arguments: &AloneArguments, global: &GlobalOptions) -> Result
     let mut signals = Signals::listen().map_err(to_failure)?;
     let mut task_client = TaskClient {
         global,
-        name: task_name,
+        task_name,
         session,
         connection: None,
         last_dedup_key: String::new(),
@@ -258,7 +258,7 @@ async fn run_command(
 /// A client for one task's lease: acquires, renews and releases the lease through a node.
 struct TaskClient<'a> {
     global: &'a GlobalOptions,
-    name: &'a str,
+    task_name: &'a str,
     session: ProgramSession,
     connection: Option<Connection>,
     /// Identifies the last printed message, so that [`Self::print_once`] can suppress repeats.
@@ -278,7 +278,7 @@ impl TaskClient<'_> {
     /// Prints `message`, unless the previous message had the same `dedup_key`.
     fn print_once(&mut self, dedup_key: &str, message: &str) {
         if self.last_dedup_key != dedup_key {
-            output::note(format_args!("ringfort alone {}: {message}", self.name));
+            output::note(format_args!("ringfort alone {}: {message}", self.task_name));
             dedup_key.clone_into(&mut self.last_dedup_key);
         }
     }
@@ -302,7 +302,7 @@ impl TaskClient<'_> {
                 }
             };
 
-            let path = format!("/v1/tasks/{}/{action}", self.name);
+            let path = format!("/v1/tasks/{}/{action}", self.task_name);
             let body = json_body.map(|it| it.to_string()).unwrap_or_default();
             let response = connection
                 .send(Method::POST, &path, &[], full_body(body))

@@ -359,7 +359,7 @@ fn print_status(status: AppStatus) {
     let mut problems: Vec<_> = status
         .unanswered
         .iter()
-        .map(|it| format!("{}: {}", it.machine, it.why))
+        .map(|failure| format!("{}: {}", failure.machine, failure.why))
         .collect();
     for AppMachineStatus {
         machine,
@@ -387,7 +387,7 @@ fn print_status(status: AppStatus) {
         "Earlier versions",
         &earlier_versions
             .iter()
-            .map(|it| format!("{}, deployed at {}", it.version, it.at))
+            .map(|earlier| format!("{}, deployed at {}", earlier.version, earlier.at))
             .collect::<Vec<_>>(),
     );
 }

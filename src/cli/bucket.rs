@@ -118,7 +118,7 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
             );
             vec![
                 client
-                    .create(
+                    .create_or_replace(
                         &url_path(&arguments.name),
                         &arguments.to_request()?,
                         warning,

@@ -321,14 +321,14 @@ async fn preview(
 pub fn open(
     paths: &[PathBuf],
     key_path: Option<&Path>,
-    output_dir_option: Option<&Path>,
+    requested_output_dir: Option<&Path>,
 ) -> CommandResult {
     let paths = sort_parts(paths)
         .map_err(|reason| Failure::bad_data(format!("{reason}; nothing was unpacked")))?;
     let Some(path) = paths.first() else {
         return Ok(());
     };
-    let bad_data = |reason: String| {
+    let bad_data_error = |reason: String| {
         Failure::bad_data(format!(
             "{}: {reason}; nothing was unpacked",
             path.display()
@@ -339,7 +339,7 @@ pub fn open(
     let mut zip = if path.is_dir() {
         None
     } else {
-        Some(open_archive(&paths, key_path, bad_data)?)
+        Some(open_archive(&paths, key_path, bad_data_error)?)
     };
     let mut read_entry = |name: &str| {
         let mut bytes = Vec::new();
@@ -354,12 +354,12 @@ pub fn open(
         };
         read_result
             .map(|_| bytes)
-            .map_err(|error| bad_data(format!("{name}: {error}")))
+            .map_err(|error| bad_data_error(format!("{name}: {error}")))
     };
 
     let manifest_bytes = read_entry("manifest.json")?;
-    let manifest: Value =
-        serde_json::from_slice(&manifest_bytes).map_err(|error| bad_data(error.to_string()))?;
+    let manifest: Value = serde_json::from_slice(&manifest_bytes)
+        .map_err(|error| bad_data_error(error.to_string()))?;
 
     let mut files = vec![("manifest.json".to_owned(), manifest_bytes)];
     for manifest_entry in manifest
@@ -374,7 +374,7 @@ pub fn open(
             continue;
         }
 
-        let mismatch = || bad_data(format!("{name} is not what was packed"));
+        let mismatch = || bad_data_error(format!("{name} is not what was packed"));
         if name.split('/').any(|part| ["", ".", ".."].contains(&part)) {
             return Err(mismatch());
         }
@@ -386,7 +386,7 @@ pub fn open(
         files.push((name, bytes));
     }
 
-    let output_dir = output_dir_option.map_or_else(|| default_unpack_dir(path), Path::to_owned);
+    let output_dir = requested_output_dir.map_or_else(|| default_unpack_dir(path), Path::to_owned);
     let is_already_unpacked = zip.is_none() && output_dir == *path;
     if !is_already_unpacked {
         for (name, bytes) in files {
@@ -403,11 +403,11 @@ pub fn open(
 fn open_archive(
     parts: &[PathBuf],
     key_path: Option<&Path>,
-    bad_data: impl Fn(String) -> Failure,
+    bad_data_error: impl Fn(String) -> Failure,
 ) -> Result<ZipArchive<Cursor<Vec<u8>>>, Failure> {
-    let bytes = join_and_decode(parts, key_path, &bad_data)?;
+    let bytes = join_and_decode(parts, key_path, &bad_data_error)?;
     ZipArchive::new(Cursor::new(bytes))
-        .map_err(|error| bad_data(format!("this is no whole bundle ({error})")))
+        .map_err(|error| bad_data_error(format!("this is no whole bundle ({error})")))
 }
 
 /// Joins the parts of a file that was split for mailing, and decrypts the result. A gzipped part is
@@ -415,7 +415,7 @@ fn open_archive(
 fn join_and_decode(
     parts: &[PathBuf],
     key_path: Option<&Path>,
-    bad_data: impl Fn(String) -> Failure,
+    bad_data_error: impl Fn(String) -> Failure,
 ) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     for path in parts {
@@ -425,7 +425,7 @@ fn join_and_decode(
             .and_then(|mut content| content.read_to_end(&mut decompressed))
         {
             Ok(_) => bytes.extend(decompressed),
-            Err(error) if bytes.is_empty() => return Err(bad_data(error.to_string())),
+            Err(error) if bytes.is_empty() => return Err(bad_data_error(error.to_string())),
             // A part after the first may start with gzip's magic number by chance, without being
             // compressed. Decompression then fails, so use the part unchanged.
             Err(_) => bytes.extend(&part),
@@ -435,16 +435,18 @@ fn join_and_decode(
     if let Some(advice) = compressed::unpack_advice(&bytes)
         && !bytes.starts_with(b"PK")
     {
-        return Err(bad_data(advice));
+        return Err(bad_data_error(advice));
     }
 
     let is_zip_or_json = bytes.starts_with(b"PK") || bytes.starts_with(b"{");
     if !is_zip_or_json && let Some(key_path) = key_path {
         bytes = sealed::decrypt(&crate::secret::read_bytes(key_path, PEM_BYTES_MAX)?, &bytes)
-            .map_err(|error| bad_data(error.to_string()))?;
+            .map_err(|error| bad_data_error(error.to_string()))?;
     }
     if bytes.starts_with(b"age-encryption.org") {
-        return Err(bad_data("it is encrypted; give --key FILE".to_owned()));
+        return Err(bad_data_error(
+            "it is encrypted; give --key FILE".to_owned(),
+        ));
     }
     Ok(bytes)
 }

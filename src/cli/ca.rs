@@ -190,16 +190,16 @@ async fn show(arguments: &ShowArguments, global: &GlobalOptions, config: &Config
 
 async fn download_pem(client: &Client, path: &str) -> Result<String, Failure> {
     let bytes = client.get_bytes(path).await?;
-    String::from_utf8(bytes).map_err(|_utf8_error| not_a_certificate())
+    String::from_utf8(bytes).map_err(|_utf8_error| invalid_certificate_failure())
 }
 
-fn not_a_certificate() -> Failure {
+fn invalid_certificate_failure() -> Failure {
     Failure::bad_data("what the node sent is not a certificate; nothing was written")
 }
 
 fn fingerprint_of(pem: &str) -> Result<String, Failure> {
-    let der =
-        CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_pem_error| not_a_certificate())?;
+    let der = CertificateDer::from_pem_slice(pem.as_bytes())
+        .map_err(|_pem_error| invalid_certificate_failure())?;
     Ok(certificate::fingerprint(&der))
 }
 

@@ -61,20 +61,20 @@ async fn compute_and_store(
     ticket: &str,
     command: &[String],
 ) -> Result<Option<Vec<u8>>, Failure> {
-    let result = compute(command)?;
+    let computed_bytes = compute(command)?;
     let response = client
         .send(
             Method::PUT,
             path,
             &[(TICKET_HEADER, ticket)],
-            full_body(result.clone()),
+            full_body(computed_bytes.clone()),
         )
         .await?;
 
     if response.head.status == StatusCode::CONFLICT {
         return Ok(None);
     }
-    response.bytes().await.map(|_body| Some(result))
+    response.bytes().await.map(|_body| Some(computed_bytes))
 }
 
 pub async fn cache(
@@ -101,7 +101,7 @@ pub async fn cache(
         };
 
         match compute_and_store(client, &path, ticket, command).await {
-            Ok(Some(result)) => return output::print_raw(&result),
+            Ok(Some(computed_bytes)) => return output::print_raw(&computed_bytes),
             Ok(None) => {}
             Err(failure) => {
                 // Release the ticket, so that another client can compute the result. If this

@@ -389,16 +389,16 @@ impl Client {
 
     /// Creates or replaces a resource with a `PUT`. Replacing is not an error, because scripts
     /// rerun `create` commands to change a resource. If the resource was replaced (status 200),
-    /// prints `warning`.
-    pub(crate) async fn create(
+    /// prints `replaced_warning`.
+    pub(crate) async fn create_or_replace(
         &self,
         path: &str,
         body: &impl Serialize,
-        warning: String,
+        replaced_warning: String,
     ) -> Result<Value, Failure> {
         let response = self.send_json(Method::PUT, path, body).await?;
         if response.head.status == StatusCode::OK {
-            output::warnings(&[warning]);
+            output::warnings(&[replaced_warning]);
         }
         response.json().await
     }

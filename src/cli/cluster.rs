@@ -305,10 +305,10 @@ fn print_ring(ring: RingView, with_partitions: bool) {
     let Phases {
         settled: settled_count,
         dual_write: dual_write_count,
-        read_next: read_new_count,
+        read_next: read_next_count,
     } = ring.phases;
     let moving_text = format!(
-        "{dual_write_count} written to old and new owners, {read_new_count} read from the new ones as well"
+        "{dual_write_count} written to old and new owners, {read_next_count} read from the new ones as well"
     );
     print_pairs(&[
         (
@@ -497,7 +497,7 @@ pub async fn print_key_location(
                     .as_ref()
                     .map(|replica| (replica.value_count, replica.size))
                     .unzip();
-                let context = owner
+                let version_digest = owner
                     .copy_summary
                     .and_then(|replica| replica.version_digest);
                 (
@@ -507,7 +507,7 @@ pub async fn print_key_location(
                     owner.synced,
                     value_count,
                     size,
-                    context,
+                    version_digest,
                     owner.hint_pending,
                     owner.read_error,
                 )

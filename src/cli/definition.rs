@@ -62,7 +62,7 @@ pub(crate) fn hide_default(option: Arg) -> Arg {
     }
 }
 
-pub(crate) fn replaced_warning(object_kind: &str, name: &str) -> String {
+pub(crate) fn replaced_definition_warning(object_kind: &str, name: &str) -> String {
     format!(
         "{object_kind} `{name}` already existed, and its definition was replaced; `ringfort {object_kind} set` changes single options"
     )

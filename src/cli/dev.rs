@@ -185,7 +185,7 @@ pub async fn dev(arguments: &DevArguments, global: &GlobalOptions) -> CommandRes
         unix::signal(SignalKind::terminate()).map_err(io_failure)?,
     ];
     let result = tokio::select! {
-        result = run(arguments, import_files, &mut nodes, previous_tokens, global) => result,
+        result = run_cluster(arguments, import_files, &mut nodes, previous_tokens, global) => result,
         () = wait_for_signal(&mut signals) => Ok(()),
     };
 
@@ -250,7 +250,7 @@ fn check_ports_free(nodes: &[DevNode]) -> CommandResult {
 
 /// Starts and prepares the cluster, and then watches its nodes. Returns only on a failure, for
 /// example when the node of a single-node cluster exits.
-async fn run(
+async fn run_cluster(
     arguments: &DevArguments,
     import_files: Vec<ImportFile>,
     nodes: &mut [DevNode],
@@ -585,7 +585,7 @@ async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], dev_jso
     } else {
         format!("RINGFORT_DATA={} ", first_node.data_dir.display())
     };
-    let example = match find_example_key(&first_node.control_client(), &arguments.import).await {
+    let example_text = match find_example_key(&first_node.control_client(), &arguments.import).await {
         Some((bucket, key)) => text::curl_command(&first_node.url, string_at("/device_token"), &bucket, &key),
         None => {
             "nothing is stored yet: make a bucket in the console, or start with --import BUCKET=FILE.csv".to_owned()
@@ -596,16 +596,16 @@ async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], dev_jso
         .skip(1)
         .map(|node| format!(", {}.log", node.name()))
         .collect::<String>();
-    let logs = format!("{}{other_logs}", first_node.log_path().display());
+    let log_paths = format!("{}{other_logs}", first_node.log_path().display());
 
     output::line(format_args!("\nConsole:  {}", string_at("/console")));
     output::line(format_args!(
         "          opens once, signed in; `{env_assignment}ringfort user link {DEV_USER}` prints another link"
     ));
     if arguments.app.is_none() {
-        output::line(format_args!("Try it:   {example}"));
+        output::line(format_args!("Try it:   {example_text}"));
     }
-    output::line(format_args!("Logs:     {logs} (-v shows them here)"));
+    output::line(format_args!("Logs:     {log_paths} (-v shows them here)"));
     output::line("Stop:     Ctrl-C; the same command goes on with what is stored");
 }
 

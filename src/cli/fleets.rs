@@ -11,7 +11,7 @@ use ringfort_base::time::WallTime;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
-use crate::definition::{option_values_or, replaced_warning};
+use crate::definition::{option_values_or, replaced_definition_warning};
 use crate::output::{CommandResult, Failure};
 use crate::table::{format_cell, print_pairs, print_table};
 use crate::{output, prompt, secret};
@@ -208,7 +208,7 @@ pub async fn run(
     connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
 ) -> CommandResult {
-    let fleet = match command {
+    let fleet_json = match command {
         FleetCommand::Keygen { private, public } => return keygen(private, public),
         FleetCommand::Token {
             devices,
@@ -235,10 +235,10 @@ pub async fn run(
                 volume: *volume,
             };
             let response = connect()?
-                .create(
+                .create_or_replace(
                     &fleet_path(name),
                     &definition,
-                    replaced_warning("fleet", name),
+                    replaced_definition_warning("fleet", name),
                 )
                 .await?;
             output::warnings(&output::parse_response::<FleetView>(&response)?.warnings);
@@ -256,7 +256,7 @@ pub async fn run(
         }
         FleetCommand::Set(arguments) => {
             return output::print_response(
-                &set(&connect()?, arguments).await?,
+                &update_fleet(&connect()?, arguments).await?,
                 as_json,
                 print_fleet,
             );
@@ -281,14 +281,14 @@ pub async fn run(
         }
     };
 
-    output::print_response(&fleet, as_json, |fleet| {
+    output::print_response(&fleet_json, as_json, |fleet| {
         print_fleets(Fleets {
             fleets: vec![fleet],
         })
     })
 }
 
-async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
+async fn update_fleet(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
     let SetArguments {
         name,
         key,

@@ -109,22 +109,22 @@ impl InstallFile {
 impl InstallArguments {
     /// Returns the configuration keys that the options set, with their values.
     fn config_entries(&self) -> Vec<(&'static str, String)> {
-        let run_arguments = NodeArguments {
+        let node_arguments = NodeArguments {
             listen: self.listen.clone(),
             name: self.name.clone(),
             zone: self.zone.clone(),
             ..NodeArguments::default()
         };
-        run_arguments.config_entries()
+        node_arguments.config_entries()
     }
 }
 
 pub async fn install(options: &InstallArguments, global_options: &GlobalOptions) -> CommandResult {
-    let run_arguments = NodeArguments {
+    let node_arguments = NodeArguments {
         join: options.join.clone(),
         ..NodeArguments::default()
     };
-    let join_token = run_arguments.join_token()?;
+    let join_token = node_arguments.join_token()?;
 
     let is_packaged = program::is_package_installed();
     if is_packaged {
@@ -184,17 +184,17 @@ pub async fn install(options: &InstallArguments, global_options: &GlobalOptions)
     if has_changed_files || !is_active || options.join.is_some() {
         output::note("starting Ringfort ...");
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
-            let service_log = service_log_tail();
+            let exit_reason = logged_exit_reason();
             // If the node has deleted the join token, it has either joined or abandoned the join.
             // In the second case its join time is unchanged, and it is still in its old cluster.
             let join_token_was_deleted =
                 options.join.is_some() && !data_dir.join(config::JOIN_TOKEN_FILE).exists();
             if join_token_was_deleted && data::cluster_join_time(data_dir) == previous_join_time {
-                return Err(restart_with_previous_config(previous_config, &service_log));
+                return Err(restart_with_previous_config(previous_config, &exit_reason));
             }
             return Err(Failure::new(
                 failure.exit,
-                format!("Ringfort is installed, and does not start:\n{service_log}"),
+                format!("Ringfort is installed, and does not start:\n{exit_reason}"),
             ));
         }
     }
@@ -489,7 +489,7 @@ fn run_program(program: &str, args: &[&str]) -> Result<(), Failure> {
 }
 
 /// Returns why the service exited: the reason that it logged, or else its last log lines.
-fn service_log_tail() -> String {
+fn logged_exit_reason() -> String {
     // Select by syslog identifier. Selecting by unit would return systemd's own messages about the
     // exit.
     let args = [
@@ -519,7 +519,7 @@ fn service_log_tail() -> String {
 
 /// After a failed join, restores the previous configuration and restarts the service. The machine
 /// must keep serving its old cluster. Returns the failure to report.
-fn restart_with_previous_config(previous_config: Option<Vec<u8>>, service_log: &str) -> Failure {
+fn restart_with_previous_config(previous_config: Option<Vec<u8>>, exit_reason: &str) -> Failure {
     let config_file = previous_config
         .map(|bytes| InstallFile::world_readable(config::DEFAULT_CONFIG_FILE, bytes));
 
@@ -531,7 +531,7 @@ fn restart_with_previous_config(previous_config: Option<Vec<u8>>, service_log: &
     };
     Failure::new(
         Exit::Unavailable,
-        format!("this machine did not join:\n{service_log}\n{restart_message}"),
+        format!("this machine did not join:\n{exit_reason}\n{restart_message}"),
     )
 }
 

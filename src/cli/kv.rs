@@ -273,7 +273,7 @@ fn print_receipt(receipt: &Value, past_tense_verb: &str, as_json: bool) -> Comma
         |Receipt {
              acked_by,
              etag,
-             sibling_count: siblings,
+             sibling_count,
              ..
          }| {
             let acking_node_ids = acked_by
@@ -288,7 +288,7 @@ fn print_receipt(receipt: &Value, past_tense_verb: &str, as_json: bool) -> Comma
             output::note(format_args!(
                 "{past_tense_verb}; on the disk of machine {acking_node_ids}{etag_suffix}"
             ));
-            if let Some(sibling_count) = siblings {
+            if let Some(sibling_count) = sibling_count {
                 output::note(format_args!(
                     "this key has {sibling_count} values side by side now; the next plain write replaces them all"
                 ));

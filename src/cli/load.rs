@@ -230,7 +230,7 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
             arguments.connections,
         )
         .await?;
-        measure(
+        run_with_progress(
             run,
             &long_pollers,
             arguments.waiting,
@@ -327,7 +327,7 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
 
 /// Sends the requests until the run ends or the user presses Ctrl-C. Shows the progress on standard
 /// error.
-async fn measure(
+async fn run_with_progress(
     run: LoadRun<'_>,
     long_pollers: &waiters::LongPollingDevices<'_>,
     long_poller_count: usize,

@@ -180,15 +180,15 @@ pub async fn log_level(
     }
 
     let SetLogLevelResponse { failed_nodes, .. } = parse_response(&response)?;
-    let refusals: Vec<String> = failed_nodes
+    let node_failures: Vec<String> = failed_nodes
         .iter()
-        .map(|refusal| format!("machine {}: {}", refusal.node, refusal.reason))
+        .map(|failure| format!("machine {}: {}", failure.node, failure.reason))
         .collect();
-    if refusals.is_empty() {
+    if node_failures.is_empty() {
         return Ok(());
     }
     Err(Failure::new(
         Exit::Unavailable,
-        format!("not on all nodes: {}", refusals.join("; ")),
+        format!("not on all nodes: {}", node_failures.join("; ")),
     ))
 }

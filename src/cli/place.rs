@@ -271,7 +271,7 @@ fn show_config(config: &Config, as_json: bool) {
 
     let columns = ["KEY", "VALUE", "FROM", "CHANGES", "MEANING"];
     print_tuple_table(config.rows().collect(), &columns, |row| {
-        let change_method_text = if row.is_reloadable {
+        let reload_or_restart_text = if row.is_reloadable {
             "by reload"
         } else {
             "by restart"
@@ -280,7 +280,7 @@ fn show_config(config: &Config, as_json: bool) {
             row.key,
             row.value,
             row.source.to_string(),
-            change_method_text,
+            reload_or_restart_text,
             row.help,
         )
     });

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
-use crate::definition::{hide_default, option_values_or, replaced_warning};
+use crate::definition::{hide_default, option_values_or, replaced_definition_warning};
 use crate::output::{CommandResult, Failure, parse_response};
 use crate::table::{print_pairs, print_table, text_or_empty};
 use crate::{output, secret};
@@ -313,10 +313,10 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
     };
     let definition = options.apply_to(initial_definition, options.read_secrets()?);
     client
-        .create(
+        .create_or_replace(
             &sink.api_path(""),
             &definition,
-            replaced_warning("sink", &sink.name),
+            replaced_definition_warning("sink", &sink.name),
         )
         .await
 }

@@ -8,7 +8,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, escape, parse_flag_value};
-use crate::definition::{ScheduleArguments, hide_default, replaced_warning};
+use crate::definition::{ScheduleArguments, hide_default, replaced_definition_warning};
 use crate::output::{CommandResult, Failure};
 use crate::table::{format_field, print_pairs, print_table, text_or_empty};
 use crate::{output, secret};
@@ -262,10 +262,10 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
         ..Document::default()
     };
     client
-        .create(
+        .create_or_replace(
             &source.api_path(""),
             &options.apply_to(initial_definition, options.read_secret()?)?,
-            replaced_warning("source", &source.name),
+            replaced_definition_warning("source", &source.name),
         )
         .await
 }

@@ -6,7 +6,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, escape, parse_flag_value, with_query};
-use crate::definition::{ScheduleArguments, hide_default, replaced_warning};
+use crate::definition::{ScheduleArguments, hide_default, replaced_definition_warning};
 use crate::output;
 use crate::output::{CommandResult, Failure};
 use crate::table::{format_field, print_pairs, print_table, text_or_empty};
@@ -189,10 +189,10 @@ async fn create_task(client: &Client, arguments: &CreateArguments) -> Result<Val
         ..Document::default()
     })?;
     client
-        .create(
+        .create_or_replace(
             &task.api_path(""),
             &definition,
-            replaced_warning("task", &task.name),
+            replaced_definition_warning("task", &task.name),
         )
         .await
 }

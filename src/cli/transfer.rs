@@ -291,13 +291,13 @@ pub async fn upload_file(client: &Client, file_upload: FileUpload<'_>) -> Result
         &format!("sending {}", file_upload.label),
         file_upload.hide_bar,
     );
-    let job = file_upload
+    let restore_job = file_upload
         .restore_name
         .clone()
         .map(|name| (name, progress.clone()));
     Box::pin(with_job_progress(
         client,
-        job,
+        restore_job,
         send_and_read_progress(client, file_upload, progress),
     ))
     .await
@@ -331,21 +331,22 @@ async fn send_and_read_progress(
     let is_progress_stream = response.head.status.is_success()
         && response.header("content-type") == Some(NDJSON_CONTENT_TYPE);
     // If the node refuses the upload, it sends one JSON error instead of progress lines.
-    let report = if is_progress_stream {
+    let report_result = if is_progress_stream {
         progress.switch_to_rows(&format!("storing {label}"));
         let mut rejected_rows = RejectedRows {
             file: rejected_file,
             writer: None,
         };
-        let report = read_progress_until_report(response, &mut progress, &mut rejected_rows).await;
+        let report_result =
+            read_progress_until_report(response, &mut progress, &mut rejected_rows).await;
         rejected_rows.finish();
-        report
+        report_result
     } else {
         response.json().await
     };
 
     progress.bar.finish_and_clear();
-    report
+    report_result
 }
 
 /// Reads the NDJSON progress lines of an import until the node's final report arrives.

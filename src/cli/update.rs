@@ -117,7 +117,7 @@ pub(crate) async fn follow_rollout(
 
     if parse_response::<UpdateView>(&update_status)?
         .update
-        .is_some_and(|it| it.state == RolloutState::Stopped)
+        .is_some_and(|rollout| rollout.state == RolloutState::Stopped)
     {
         return Err(Failure::new(
             Exit::CheckFailed,
@@ -237,7 +237,7 @@ async fn poll_rollout(client: &Client, mut update_status: Value) -> Result<Value
     let mut failed_poll_count = 0;
     while let Some(rollout) = parse_response::<UpdateView>(&update_status)?
         .update
-        .filter(|it| matches!(it.state, RolloutState::Running | RolloutState::Waiting))
+        .filter(|rollout| matches!(rollout.state, RolloutState::Running | RolloutState::Waiting))
     {
         let step_lines = rollout
             .machines
@@ -285,15 +285,15 @@ async fn down_machines_awaiting_rollback(client: &Client, rollout: &RolloutView)
 
     let Members { members } = client.get("/v1/members").await.ok()?;
     let is_down = |name: &&str| {
-        members
-            .iter()
-            .any(|it| it.name == *name && matches!(it.state, Liveness::Down | Liveness::Gone))
+        members.iter().any(|member| {
+            member.name == *name && matches!(member.state, Liveness::Down | Liveness::Gone)
+        })
     };
     let pending_machines: Vec<&str> = rollout
         .machines
         .iter()
-        .filter(|it| it.state != MachineState::Updated)
-        .map(|it| &*it.name)
+        .filter(|machine| machine.state != MachineState::Updated)
+        .map(|machine| &*machine.name)
         .collect();
     let are_all_down = !pending_machines.is_empty() && pending_machines.iter().all(is_down);
     are_all_down.then(|| pending_machines.join(", "))

@@ -106,17 +106,19 @@ fn format_event(Event { name, data }: &Event, as_json: bool) -> String {
 
     let verb = if change.deleted { "deleted" } else { "changed" };
     // Keys and text values are quoted as JSON, so that each event stays on one line.
-    let [key, text] = [
+    let [quoted_key, quoted_value] = [
         change.key.or(change.key_b64.as_deref()),
         change.text.or(change.value_b64.as_deref()),
     ]
-    .map(|text| text.map(|text| Value::from(text).to_string()));
+    .map(|key_or_value| key_or_value.map(|text| Value::from(text).to_string()));
     let json_value_text = change.content_type.map(|_| {
         change
             .value
             .map_or("null".to_owned(), |json| json.to_string())
     });
 
-    let fields = key.into_iter().chain(text.or(json_value_text));
+    let fields = quoted_key
+        .into_iter()
+        .chain(quoted_value.or(json_value_text));
     fields.fold(verb.to_owned(), |line, field| format!("{line} {field}")) + "\n"
 }

@@ -213,8 +213,9 @@ impl Membership {
 
         // Never announce an all-digit name, which release 0.5.0 may have taken from the host name.
         // The control state would refuse the whole announcement.
-        let is_number = identity.name.bytes().all(|byte| byte.is_ascii_digit());
-        let name = (member.name != identity.name && !is_number).then(|| identity.name.clone());
+        let is_name_numeric = identity.name.bytes().all(|byte| byte.is_ascii_digit());
+        let name =
+            (member.name != identity.name && !is_name_numeric).then(|| identity.name.clone());
         let announcement = Announcement {
             addresses,
             url,

@@ -138,17 +138,17 @@ impl Durability {
     ) -> std::io::Result<Self> {
         let cluster = &runtime.cluster;
         let state = runtime.control.state();
-        let saved_state = &cluster.durability;
+        let durability_file = &cluster.durability;
 
         let has_co_owners = !state.layout.co_owners_of(identity.node).is_empty();
         // A node that has just joined is not initialized yet, and has acknowledged no writes.
         let must_check_data = identity.is_initialized
             && has_co_owners
-            && saved_state.read(|saved| saved.loss.is_none());
+            && durability_file.read(|saved| saved.loss.is_none());
         let must_check_control =
-            at_start.has_other_voters && saved_state.read(|saved| !saved.has_lost_raft_state);
+            at_start.has_other_voters && durability_file.read(|saved| !saved.has_lost_raft_state);
 
-        let save_result = saved_state.update(|saved| {
+        let save_result = durability_file.update(|saved| {
             saved.data_journal.unconfirmed_group = must_check_data.then(|| {
                 saved
                     .data_journal
@@ -171,7 +171,7 @@ impl Durability {
             raft_journal,
             loss,
             ..
-        } = saved_state.read(DurabilityState::clone);
+        } = durability_file.read(DurabilityState::clone);
         let at_start = StartPositions {
             data_position: data_journal
                 .unconfirmed_group

@@ -10,7 +10,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_DIAL_TIMEOUT, PEERS_MAX};
 use ringfort_base::listen::with_port;
 use ringfort_net::peer::guest;
-use ringfort_proto::cluster::address::is_address;
+use ringfort_proto::cluster::address::is_host_and_port;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
@@ -46,7 +46,7 @@ impl Membership {
             .iter()
             .map(|address| with_port(address, local_port.unwrap_or(DEFAULT_PEER_PORT)))
             .collect();
-        if let Some(invalid_target) = targets.iter().find(|target| !is_address(target)) {
+        if let Some(invalid_target) = targets.iter().find(|target| !is_host_and_port(target)) {
             return Err(NodeError::Unprocessable(format!(
                 "`{invalid_target}` is not HOST or HOST:PORT"
             )));

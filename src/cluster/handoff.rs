@@ -131,7 +131,7 @@ pub struct HandoffDriver {
     last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     limiter: Arc<PullLimiter>,
     /// The task that drops unowned keys before a refill.
-    prune_task: Option<JoinHandle<()>>,
+    refill_drop_task: Option<JoinHandle<()>>,
     hint_deliveries: BTreeMap<NodeId, JoinHandle<()>>,
     report_task: Option<JoinHandle<()>>,
     reported_at: Option<Instant>,
@@ -311,7 +311,7 @@ impl HandoffDriver {
     /// remove the pulled keys.
     fn advance_refill(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         if self
-            .prune_task
+            .refill_drop_task
             .as_ref()
             .is_some_and(|task| !task.is_finished())
         {
@@ -323,7 +323,7 @@ impl HandoffDriver {
 
         let handoff = handoff.clone();
         let view = Arc::clone(view);
-        self.prune_task = Some(worker::spawn("giving up partitions", async move {
+        self.refill_drop_task = Some(worker::spawn("giving up partitions", async move {
             match anew::drop_unowned_keys(&handoff, &view).await {
                 Ok(()) => handoff.durability.mark_unowned_keys_dropped(&view),
                 Err(error) => {

@@ -64,6 +64,7 @@ pub const NONCE_FILE: &str = "knock";
 pub enum JoinError {
     #[error("{0}")]
     Refused(String),
+    /// No node admitted or refused the machine. The fields are the reason and the last seed tried.
     #[error(
         "no node of the cluster could be asked ({0}); nothing was changed; check that TCP {1} can be reached from \
          here, also with large packets (MTU), and start again with the same token"
@@ -123,7 +124,7 @@ pub async fn join(
         members,
     } = credentials;
 
-    let issued_identity = identity::IssuedIdentity {
+    let issued_identity = identity::IssuedCredentials {
         authority: authority_certificate,
         authority_key: Redacted::new(authority_key),
         certificate,
@@ -211,7 +212,7 @@ async fn request_admission_at(
         guest::send_join_request(seed, token.authority_hash, request, JOIN_REQUEST_TIMEOUT).await;
     let bytes = response.map_err(|error| match error {
         guest::GuestError::Refused { .. } => JoinError::Refused(error.to_string()),
-        guest::GuestError::Unreachable { .. }
+        guest::GuestError::ExchangeFailed { .. }
         | guest::GuestError::Busy { .. }
         | guest::GuestError::HandlerFailed { .. } => {
             JoinError::Unreachable(error.to_string(), seed.to_owned())

@@ -166,12 +166,12 @@ impl Ring {
         let request = Request::ReplicaSummary {
             key: WireKey::from(key),
         };
-        let body =
+        let encoded_request =
             self.kv
                 .encode_request(view, key.partition(), time::millis(LOCATE_TIMEOUT), request);
         let pending_response =
             self.cluster
-                .send_request(owner, Lane::Foreground, body, LOCATE_TIMEOUT);
+                .send_request(owner, Lane::Foreground, encoded_request, LOCATE_TIMEOUT);
         let result = tokio::time::timeout(LOCATE_TIMEOUT, pending_response)
             .await
             .unwrap_or(Err(NoResponse::Unanswered));

@@ -21,7 +21,7 @@ use crate::links::LinkMonitor;
 use crate::peers::{GossipMessage, GossipTransport};
 use crate::repair::nodes::digest_of_members;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{FLAPS_WINDOW, MEMBERS_TICK};
+use ringfort_base::limits::{FLAPS_WINDOW, MEMBERSHIP_CHECK_INTERVAL};
 use ringfort_base::{listen, release, schema};
 use ringfort_net::peer::Peers;
 use ringfort_net::peer::twins::DuplicateNode;
@@ -346,9 +346,9 @@ impl Membership {
         let reason = waiting_reason.unwrap_or(reason);
 
         let serving = if is_local {
-            self.serving()
+            self.local_serving_status()
         } else {
-            peer_state.map_or(ServingStatus::No, serving_state_of)
+            peer_state.map_or(ServingStatus::No, serving_status_of)
         };
         let link = match peer_state.map(|peer_state| peer_state.connection) {
             _ if is_local => PeerLink::Good,
@@ -368,7 +368,7 @@ impl Membership {
             serving: serving.into(),
             link,
             release: gossiped_report
-                .map_or_else(|| member.release.clone(), |status| status.release),
+                .map_or_else(|| member.release.clone(), |report| report.release),
             since,
             reason,
             addresses: member.addresses.clone(),
@@ -402,7 +402,7 @@ impl Membership {
         ))
     }
 
-    fn serving(&self) -> ServingStatus {
+    fn local_serving_status(&self) -> ServingStatus {
         if self.cluster.is_draining_or_stopping() {
             ServingStatus::Draining
         } else if self.cluster.is_serving() {
@@ -480,7 +480,7 @@ impl Liveness {
 
 /// Returns the serving state that the peer reported, if the peer is up or suspect. Otherwise the
 /// report is stale, and this returns `ServingStatus::No`.
-fn serving_state_of(peer_state: &PeerState) -> ServingStatus {
+fn serving_status_of(peer_state: &PeerState) -> ServingStatus {
     match peer_state.status {
         Status::Up | Status::Suspect => peer_state
             .report
@@ -519,7 +519,7 @@ impl Gossiper {
     async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
         let mut index_changes = self.membership.control.watch_index();
         let mut link_changes = self.peers.watch_connection_changes();
-        let mut tick = Ticks::every(MEMBERS_TICK);
+        let mut tick = Ticks::every(MEMBERSHIP_CHECK_INTERVAL);
         self.sync_members();
 
         loop {
@@ -527,7 +527,7 @@ impl Gossiper {
             let time_until_timeout = self
                 .detector
                 .poll_timeout()
-                .map_or(MEMBERS_TICK, |deadline_ms| {
+                .map_or(MEMBERSHIP_CHECK_INTERVAL, |deadline_ms| {
                     MonotonicTime::from_millis(deadline_ms).remaining()
                 });
 
@@ -676,12 +676,12 @@ impl Gossiper {
         self.membership
             .timer_delays
             .lock()
-            .observe(time::millis(MEMBERS_TICK), time::millis(lag));
+            .observe(time::millis(MEMBERSHIP_CHECK_INTERVAL), time::millis(lag));
 
         let view = self.membership.control.view();
         let load_report = self.membership.cluster.local_load();
         let local_report = StatusReport {
-            serving: self.membership.serving(),
+            serving: self.membership.local_serving_status(),
             release: release::own().to_owned(),
             layout_version: view.state.layout.version,
             applied_index: view.index,

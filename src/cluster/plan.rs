@@ -475,10 +475,10 @@ impl Ring {
         drain: Option<(String, Option<Duration>)>,
     ) -> Result<MemberChange, NodeError> {
         let node = self.control.find_node(node_name)?;
-        let to_end_ms = |duration: Duration| (WallTime::now() + duration).as_millis();
+        let end_ms_after = |duration: Duration| (WallTime::now() + duration).as_millis();
         let drain = drain.map(|(reason, duration)| Drain {
             reason,
-            until_ms: duration.map(to_end_ms),
+            until_ms: duration.map(end_ms_after),
         });
 
         let starts_drain = drain.is_some();

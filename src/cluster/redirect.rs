@@ -72,7 +72,7 @@ impl Membership {
         let device_ip = device_ip.map_or_else(String::new, |ip| ip.to_string());
         redirect::sort_by_preference(&mut candidates, &zone, device_ip.as_bytes());
 
-        let to_view = |candidate: Candidate| DeviceNode {
+        let to_device_node = |candidate: Candidate| DeviceNode {
             id: candidate.node,
             url: candidate.url,
             is_same_zone: candidate.zone == zone,
@@ -81,7 +81,7 @@ impl Membership {
             // response change every few seconds.
             load: candidate.load_percent / LOAD_STEP_PERCENT * LOAD_STEP_PERCENT,
         };
-        candidates.into_iter().map(to_view).collect()
+        candidates.into_iter().map(to_device_node).collect()
     }
 
     /// Returns this node's load, or `None` if it does not serve devices.

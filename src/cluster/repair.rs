@@ -222,7 +222,7 @@ pub struct RepairRounds {
     comparisons: Vec<JoinHandle<()>>,
     permits: Arc<Semaphore>,
     /// The long-differing partitions for which a scrub has already been requested.
-    scrub_requested: BTreeSet<PartitionId>,
+    scrub_requested_partitions: BTreeSet<PartitionId>,
 }
 
 impl RepairRounds {
@@ -282,10 +282,10 @@ impl RepairRounds {
             .into_iter()
             .map(|(partition, _)| partition)
             .collect();
-        for partition in long_differing_partitions.difference(&self.scrub_requested) {
+        for partition in long_differing_partitions.difference(&self.scrub_requested_partitions) {
             repair.scrubber.request_scrub(*partition);
         }
-        self.scrub_requested = long_differing_partitions;
+        self.scrub_requested_partitions = long_differing_partitions;
     }
 
     fn start_comparisons(
@@ -401,7 +401,7 @@ fn record_comparison(
     };
     add_count(&repair.counters.differing_keys, totals.differing_key_count);
     tracing::info!(
-        %partition, node = %peer, keys = totals.differing_key_count, brought = totals.fetched_count, sent = totals.sent_count,
+        %partition, node = %peer, keys = totals.differing_key_count, brought = totals.locally_repaired_count, sent = totals.remotely_merged_count,
         "this partition was not the same on both nodes; it is repaired"
     );
 }
@@ -416,7 +416,7 @@ impl Worker<Option<RepairRounds>> for Repair {
             None => {
                 *rounds = Some(RepairRounds {
                     comparisons: Vec::new(),
-                    scrub_requested: BTreeSet::new(),
+                    scrub_requested_partitions: BTreeSet::new(),
                     permits: Arc::new(Semaphore::new(ACTIVE_COMPARISONS_MAX)),
                 })
             }

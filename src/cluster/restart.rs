@@ -67,14 +67,18 @@ impl Restarts {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
         let not_found = || NodeError::not_found("node", node);
-        let name = &state.member(node).ok_or_else(not_found)?.name;
+        let node_name = &state.member(node).ok_or_else(not_found)?.name;
 
-        self.check_restart(&state, node, name)?;
-        self.claim_restart(caller, node, format!("asks machine `{name}` to restart"))
-            .await?;
+        self.check_restart(&state, node, node_name)?;
+        self.claim_restart(
+            caller,
+            node,
+            format!("asks machine `{node_name}` to restart"),
+        )
+        .await?;
 
         let refusal_error = |reason: &dyn Display| {
-            NodeError::conflict(format!("{name} does not restart: {reason}"))
+            NodeError::conflict(format!("{node_name} does not restart: {reason}"))
         };
         if node == self.cluster.identity.node {
             return self
@@ -97,13 +101,13 @@ impl Restarts {
         node: NodeId,
         audit_text: String,
     ) -> Result<(), NodeError> {
-        let read_operations = || self.control.state().sections.operations.clone();
-        if read_operations().may_restart(node, WallTime::now().as_millis()) {
+        let current_operations = || self.control.state().sections.operations.clone();
+        if current_operations().may_restart(node, WallTime::now().as_millis()) {
             let audit_record = AuditAction::RestartNode.on_node(node);
             self.control
                 .record_audit(caller, audit_record, audit_text)
                 .await?;
-            if read_operations().is_restart_granted(node) {
+            if current_operations().is_restart_granted(node) {
                 return Ok(());
             }
         }
@@ -215,7 +219,7 @@ impl Restarts {
                 .is_none_or(|margin| margin.tolerated_failures.is_some())
     }
 
-    fn check_restart(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
+    fn check_restart(&self, state: &State, node: NodeId, node_name: &str) -> Result<(), NodeError> {
         if let Some(rollout) = &state.upgrade.rollout
             && !rollout.is_complete(&state.members)
         {
@@ -238,19 +242,19 @@ impl Restarts {
             return Ok(());
         }
 
-        let down_names: Vec<&str> = other_members
+        let down_node_names: Vec<&str> = other_members
             .difference(&up_nodes)
             .filter_map(|id| Some(state.member(*id)?.name.as_str()))
             .collect();
-        if !down_names.is_empty() {
+        if !down_node_names.is_empty() {
             return Err(NodeError::conflict(format!(
-                "requests would fail without {name}; bring {} back first",
-                down_names.join(", ")
+                "requests would fail without {node_name}; bring {} back first",
+                down_node_names.join(", ")
             )));
         }
         if !are_all_partitions_synced(state) {
             return Err(NodeError::conflict(format!(
-                "requests would fail without {name}; wait until all data is copied"
+                "requests would fail without {node_name}; wait until all data is copied"
             )));
         }
         // All peers are up and synced, so this cluster simply has no spare replica. Allow the

@@ -366,13 +366,13 @@ impl Ring {
             if view.state.member(id).is_none() {
                 continue;
             }
-            let pending_partitions = view
+            let pending_partition_count = view
                 .state
                 .layout
                 .assignments()
                 .filter(|(_, assignment)| !assignment.sources(id, &quorum_settings).is_empty())
                 .count();
-            if pending_partitions == 0 {
+            if pending_partition_count == 0 {
                 continue;
             }
 
@@ -381,7 +381,7 @@ impl Ring {
                 to: id,
                 name: member.name.clone(),
                 up: live_nodes.contains(&id),
-                partitions: pending_partitions,
+                partitions: pending_partition_count,
                 bytes: report.map(|report| report.received_bytes),
                 bytes_per_s: report.map(|report| report.bytes_per_s),
                 eta_s: report.and_then(|report| report.eta_s),

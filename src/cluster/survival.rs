@@ -119,7 +119,7 @@ impl Ring {
     /// either alarm alone can outlast the repair.
     fn is_damaged(&self, state: &State, node: NodeId) -> bool {
         let has_alarm = |code| self.cluster.has_alarm(node, code);
-        state.layout.has_co_owners(node)
+        state.layout.has_co_owners_everywhere(node)
             && ((has_alarm(Code::ScrubFailed) && has_alarm(Code::CorruptRecord))
                 || has_alarm(Code::FilesGone))
     }

@@ -13,7 +13,7 @@ use ringfort_base::limits::NODE_WEIGHT_MAX;
 use ringfort_base::listen::Listen;
 use ringfort_base::proxy::{self, Proxy};
 use ringfort_base::{listen, units};
-use ringfort_proto::cluster::address::is_address;
+use ringfort_proto::cluster::address::is_host_and_port;
 use ringfort_proto::hub::Consent;
 use ringfort_proto::hub::address::HubAddress;
 use ringfort_proto::hub::window::Window;
@@ -32,7 +32,7 @@ pub(super) fn check_peer_listen(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_advertised_addresses(value: &str) -> Result<(), ValueError> {
-    let is_valid = |item: &str| is_address(&listen::with_port(item, 1));
+    let is_valid = |item: &str| is_host_and_port(&listen::with_port(item, 1));
     list_items(value)
         .all(is_valid)
         .then_some(())
@@ -42,7 +42,7 @@ pub(super) fn check_advertised_addresses(value: &str) -> Result<(), ValueError> 
 }
 
 pub(super) fn check_outbound_allowlist(value: &str) -> Result<(), ValueError> {
-    match list_items(value).find(|item| !is_address(item)) {
+    match list_items(value).find(|item| !is_host_and_port(item)) {
         Some(item) => Err(ValueError::HostAndPort { item: item.into() }),
         None => Ok(()),
     }
@@ -152,6 +152,7 @@ fn is_origin(text: &str) -> bool {
     !host.is_empty() && !host.contains('*') && text == format!("{scheme}://{host}{port_suffix}")
 }
 
+/// Checks the setting that decides whether partitions move without an operator's approval.
 pub(super) fn check_layout_commit(value: &str) -> Result<(), ValueError> {
     let is_valid = ["", "auto", "manual"].contains(&value);
     is_valid
@@ -311,13 +312,13 @@ pub(super) fn accept_any_value(_value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
-pub(super) fn check_support_key(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_age_key(value: &str) -> Result<(), ValueError> {
     let is_valid = value.is_empty() || value.trim().parse::<crate::age_key::AgeKey>().is_ok();
     is_valid.then_some(()).ok_or(ValueError::PublicKey)
 }
 
 pub(super) fn check_backup_keys(value: &str) -> Result<(), ValueError> {
-    list_items(value).try_for_each(check_support_key)?;
+    list_items(value).try_for_each(check_age_key)?;
     let keys: Vec<_> = list_items(value)
         .filter_map(|item| item.parse().ok())
         .collect();
@@ -386,19 +387,19 @@ pub(super) fn check_backup_interval(value: &str) -> Result<(), ValueError> {
     is_valid.then_some(()).ok_or(ValueError::BackupInterval)
 }
 
-pub(super) fn check_backup_increments(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_increment_interval(value: &str) -> Result<(), ValueError> {
     let is_valid = value == "off" || (1000..=3_600_000).contains(&units::parse_duration_ms(value)?);
     is_valid.then_some(()).ok_or(ValueError::IncrementInterval)
 }
 
-pub(super) fn check_backup_keep(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_backup_retention(value: &str) -> Result<(), ValueError> {
     let is_valid = match value.parse::<usize>() {
         Ok(count) => count > 0,
         Err(_) => units::parse_duration_ms(value).is_ok_and(|span_ms| span_ms >= 3_600_000),
     };
     is_valid
         .then_some(())
-        .ok_or_else(|| ValueError::BackupCount {
+        .ok_or_else(|| ValueError::BackupRetention {
             value: value.into(),
         })
 }
@@ -485,6 +486,7 @@ pub(super) fn check_oidc_grants(value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
+/// Accepts a percentage of the disk, or a size.
 pub(super) fn check_disk_share(value: &str) -> Result<(), ValueError> {
     value.parse::<DiskShare>()?;
     Ok(())

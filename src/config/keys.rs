@@ -3,11 +3,11 @@
 
 use crate::check;
 use crate::check::{
-    ValueError, accept_any_value, check_advertised_addresses, check_backup_increments,
-    check_backup_interval, check_backup_keep, check_bool, check_connection_limit, check_host_names,
-    check_layout_commit, check_listen, check_log_filter, check_mail_relay, check_name,
-    check_node_name, check_origins, check_outbound_allowlist, check_path, check_path_or_empty,
-    check_peer_listen, check_size, check_support_key, check_tls_record_bytes,
+    ValueError, accept_any_value, check_advertised_addresses, check_age_key, check_backup_interval,
+    check_backup_retention, check_bool, check_connection_limit, check_host_names,
+    check_increment_interval, check_layout_commit, check_listen, check_log_filter,
+    check_mail_relay, check_name, check_node_name, check_origins, check_outbound_allowlist,
+    check_path, check_path_or_empty, check_peer_listen, check_size, check_tls_record_bytes,
     check_token_write_limit, check_url_or_empty, check_weight,
 };
 
@@ -231,14 +231,14 @@ pub(super) const KEYS: [KeyDefinition; 75] = [
         default: "7",
         help: "how far back the backups reach, such as 30d; or how many full backups a machine keeps",
         is_reloadable: true,
-        check: check_backup_keep,
+        check: check_backup_retention,
     },
     KeyDefinition {
         name: "backup_increments",
         default: "1m",
         help: "the time between two increments of a backup, or off",
         is_reloadable: true,
-        check: check_backup_increments,
+        check: check_increment_interval,
     },
     KeyDefinition {
         name: "update_keys",
@@ -301,7 +301,7 @@ pub(super) const KEYS: [KeyDefinition; 75] = [
         default: "",
         help: "the vendor's public key (`age1…`, of age-keygen), to which diagnostics bundles are encrypted",
         is_reloadable: true,
-        check: check_support_key,
+        check: check_age_key,
     },
     KeyDefinition {
         name: "support_url",

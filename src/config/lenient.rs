@@ -13,16 +13,16 @@ use crate::{
 /// Returns the data directory from the first source that sets it: the flags, the environment, or a
 /// line of the file. The default is [`INSTALLED_DATA_DIR`].
 pub fn find_data_dir(
-    file: Option<&Path>,
+    config_file: Option<&Path>,
     environment: impl Iterator<Item = (OsString, OsString)>,
     flags: &[(&'static str, String)],
 ) -> PathBuf {
     let environment: Vec<_> = environment.collect();
     let from_file = || {
-        let file = file
+        let config_file = config_file
             .map(Path::to_owned)
             .or_else(|| find_default_file(&environment, flags))?;
-        data_dir_in_text(&read_config_text(&file).ok()?)
+        data_dir_in_text(&read_config_text(&config_file).ok()?)
     };
 
     explicit_data_dir(&environment, flags)

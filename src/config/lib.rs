@@ -158,8 +158,8 @@ impl Config {
             config.set(name, value.clone(), Source::Flag(name))?;
         }
 
-        config.check_requires("tls_cert", "tls_key")?;
-        config.check_requires("tls_key", "tls_cert")?;
+        config.check_key_dependency("tls_cert", "tls_key")?;
+        config.check_key_dependency("tls_key", "tls_cert")?;
 
         config.check_backup_dir()?;
         Ok(config)
@@ -188,7 +188,7 @@ impl Config {
     }
 
     /// Fails if `key` is set without `required_key`.
-    fn check_requires(&self, key: &str, required_key: &str) -> Result<(), ConfigError> {
+    fn check_key_dependency(&self, key: &str, required_key: &str) -> Result<(), ConfigError> {
         if self.value(key).is_empty() || !self.value(required_key).is_empty() {
             return Ok(());
         }
@@ -427,7 +427,7 @@ impl Config {
     /// The paths of the TLS certificate and key that the operator supplies, if both are set. Fails
     /// if a value is `credential:NAME` and the service manager has not passed that credential.
     pub fn tls_files(&self) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
-        let resolve_key_path = |name: &str| {
+        let resolve_path_setting = |name: &str| {
             file::resolve_path(self.value(name))
                 .map_err(|error| self.error_for_key(name, format!("`{name}`: {error}")))
         };
@@ -435,8 +435,8 @@ impl Config {
         let are_both_set = !self.value("tls_cert").is_empty() && !self.value("tls_key").is_empty();
         if are_both_set {
             Ok(Some((
-                resolve_key_path("tls_cert")?,
-                resolve_key_path("tls_key")?,
+                resolve_path_setting("tls_cert")?,
+                resolve_path_setting("tls_key")?,
             )))
         } else {
             Ok(None)
@@ -527,20 +527,20 @@ impl Config {
         // `backup_keep` is a count or a time span. A count of N also sets a span, of N - 1
         // intervals. Half an interval is subtracted, so that a backup that begins late does not
         // cause an extra backup to be retained.
-        let keep = self.value("backup_keep");
-        let (retention_count, retention_span) = match keep.parse::<usize>() {
+        let keep_setting = self.value("backup_keep");
+        let (retention_count, retention_span) = match keep_setting.parse::<usize>() {
             Ok(count) => {
-                let intervals = u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
+                let interval_count = u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
                 (
                     count,
                     interval
-                        .saturating_mul(intervals)
+                        .saturating_mul(interval_count)
                         .saturating_sub(interval / 2),
                 )
             }
             Err(_) => (
                 1,
-                Duration::from_millis(units::parse_duration_ms(keep).ok()?),
+                Duration::from_millis(units::parse_duration_ms(keep_setting).ok()?),
             ),
         };
         Some(Schedule {

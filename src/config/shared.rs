@@ -184,13 +184,13 @@ pub fn not_shared_message(name: &str) -> String {
 pub fn required_level(key: &str, value: &str) -> FormatLevel {
     let is_plain_relay =
         key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
-    let is_backup_span = key == "backup_keep" && value.parse::<usize>().is_err();
-    let new_keys = [
+    let is_retention_duration = key == "backup_keep" && value.parse::<usize>().is_err();
+    let level_four_keys = [
         "backup_increments",
         "backup_s3_encryption",
         "backup_s3_kms_key",
     ];
-    if is_plain_relay || is_backup_span || new_keys.contains(&key) {
+    if is_plain_relay || is_retention_duration || level_four_keys.contains(&key) {
         FormatLevel::FOUR
     } else {
         FormatLevel::OLDEST

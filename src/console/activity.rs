@@ -78,7 +78,7 @@ impl Search {
 
     /// Converts the filters to a parsed query for the page at `path`, omitting empty parameters.
     /// `log_level` is the log level to filter by, or empty.
-    fn query_for(&self, path: &str, log_level: &str) -> Result<Query, Problem> {
+    fn parsed_query_for(&self, path: &str, log_level: &str) -> Result<Query, Problem> {
         let filters = [
             ("text", self.text.clone()),
             ("since", self.since.clone()),
@@ -182,7 +182,7 @@ async fn timeline_entries(node: &Node, search: &Search) -> Vec<EntryView> {
 async fn log_rows(node: &Node, search: &Search, log_level: &str) -> Result<Vec<LogRow>, Problem> {
     logs::newest_rows(
         node,
-        &search.query_for(logs::LOGS_PATH, log_level)?,
+        &search.parsed_query_for(logs::LOGS_PATH, log_level)?,
         ROWS_MAX,
     )
     .await
@@ -196,8 +196,11 @@ async fn crash_groups(node: &Node, search: &Search) -> Result<Vec<CrashGroup>, P
         ..search.clone()
     };
 
-    let mut groups =
-        crashes::matching_groups(node, &all_time_search.query_for(crashes::LIST_PATH, "")?).await?;
+    let mut groups = crashes::matching_groups(
+        node,
+        &all_time_search.parsed_query_for(crashes::LIST_PATH, "")?,
+    )
+    .await?;
     groups.truncate(CRASH_GROUPS_MAX);
     Ok(groups)
 }

@@ -4,7 +4,7 @@
 
 use crate::form::{self, stale};
 use crate::show;
-use ringfort_http::problem::{METHOD_FAILED, Problem};
+use ringfort_http::problem::{METHOD_FAILED_CODE, Problem};
 
 /// Each command-line flag, with the name and the label of the equivalent form field.
 const FIELDS_BY_FLAG: [(&str, &str, &str); 19] = [
@@ -96,8 +96,12 @@ const VERB_REPLACEMENTS: [(&str, &str); 6] = [
 /// Rewrites the message of an HTTP error as a sentence for the console.
 pub fn problem_sentence(problem: &Problem) -> String {
     // These errors quote text from users or their code, which must not be rewritten.
-    let quotes_user_text =
-        [stale::CONFLICT_CODE, form::NAME_TAKEN_CODE, METHOD_FAILED].contains(&problem.code);
+    let quotes_user_text = [
+        stale::CONFLICT_CODE,
+        form::NAME_TAKEN_CODE,
+        METHOD_FAILED_CODE,
+    ]
+    .contains(&problem.code);
     if quotes_user_text {
         show::sentence(&problem.detail)
     } else {

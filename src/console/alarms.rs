@@ -72,7 +72,7 @@ fn build_views(alarms: &[AlarmDocument], names: &MachineNames) -> Vec<AlarmView>
 
 /// Returns the cause and the advice, worded for the console instead of the command line. Also
 /// returns the remedy: the console page on which to fix the problem.
-fn describe(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
+fn describe_for_console(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
     let remedy = Code::from_name(&alarm.code)
         .map(|code| Remedy::for_alarm(code, alarm.node, &alarm.facts()));
 
@@ -96,11 +96,11 @@ fn build_view(related_alarms: &[AlarmDocument], names: &MachineNames) -> Option<
         Some(_) | None => None,
     };
 
-    let (cause, to_do, remedy) = describe(root_cause);
+    let (cause, to_do, remedy) = describe_for_console(root_cause);
     let (to_do, remaining_advice) = split_first_sentence(&to_do);
     let consequences = caused_alarms
         .iter()
-        .map(describe)
+        .map(describe_for_console)
         .map(|(cause, to_do, _)| format!("{cause} {to_do}"));
 
     let is_cause_visible = code.is_some_and(|code| {

@@ -277,7 +277,7 @@ async fn execute_action(
     let stale_form_error = |_parse_error| {
         NodeError::Unprocessable("load the page again; nothing was changed".to_owned())
     };
-    let revision = form
+    let revision_result = form
         .text("revision")
         .parse()
         .map(Some)
@@ -299,7 +299,7 @@ async fn execute_action(
             }
 
             let options = ApplyOptions {
-                expected_revision: revision?,
+                expected_revision: revision_result?,
                 rolls_back_on_failure: form.text("no_rollback").is_empty(),
             };
             let package = deployments.planned_package(form.text("sha256")).await?;
@@ -313,7 +313,7 @@ async fn execute_action(
             .await
             .map(|_| None),
         "rollback" => deployments
-            .roll_back(&context.caller, revision?)
+            .roll_back(&context.caller, revision_result?)
             .await
             .map(|_| None),
         "remove" if is_removal_confirmed => {
@@ -331,7 +331,7 @@ pub async fn submit_server(
     form: Form,
 ) -> HandlerResult {
     let name = form.text("name");
-    let message_key = match form.text("do") {
+    let message_key_result = match form.text("do") {
         "test" => {
             let test_result = servers::send_test_request(&node, &context.caller, name).await;
             let notice = Some(
@@ -352,7 +352,7 @@ pub async fn submit_server(
             .map(|has_changed| if has_changed { "server" } else { "unchanged" }),
     };
 
-    Ok(page::redirect_with_success(PAGE_PATH, message_key?))
+    Ok(page::redirect_with_success(PAGE_PATH, message_key_result?))
 }
 
 pub async fn submit_secret(

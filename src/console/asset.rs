@@ -34,10 +34,10 @@ fn file_version(file: &EmbeddedFile) -> String {
 }
 
 /// Returns the URL of an asset, such as `/static/0123456789ab/console.css`.
-pub fn url(name: &str) -> String {
+pub fn url(file_name: &str) -> String {
     let version =
-        StaticFiles::get(name).map_or_else(|| "absent".to_owned(), |file| file_version(&file));
-    format!("/static/{version}/{name}")
+        StaticFiles::get(file_name).map_or_else(|| "absent".to_owned(), |file| file_version(&file));
+    format!("/static/{version}/{file_name}")
 }
 
 pub async fn show(request: Request) -> Result<Response, Refused> {
@@ -53,13 +53,13 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
         )
     };
     let version_and_name = path.strip_prefix("/static/").unwrap_or_default();
-    let (requested_version, name) = version_and_name.split_once('/').ok_or_else(not_found)?;
-    let media_type = media_type(name).ok_or_else(not_found)?;
-    let file = StaticFiles::get(name).ok_or_else(not_found)?;
+    let (requested_version, file_name) = version_and_name.split_once('/').ok_or_else(not_found)?;
+    let media_type = media_type(file_name).ok_or_else(not_found)?;
+    let file = StaticFiles::get(file_name).ok_or_else(not_found)?;
 
     let version = file_version(&file);
     let compressed = if accepts_gzip(headers) {
-        compress(name, &file)
+        compress(file_name, &file)
     } else {
         None
     };
@@ -102,8 +102,8 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
 
 /// Returns the gzipped file, from its precompressed copy if there is one. Compressing on demand is
 /// cheap, because a browser requests a file only once per release.
-fn compress(name: &str, file: &EmbeddedFile) -> Option<Cow<'static, [u8]>> {
-    if let Some(precompressed) = StaticFiles::get(&format!("{name}.gz")) {
+fn compress(file_name: &str, file: &EmbeddedFile) -> Option<Cow<'static, [u8]>> {
+    if let Some(precompressed) = StaticFiles::get(&format!("{file_name}.gz")) {
         return Some(precompressed.data);
     }
 
@@ -129,8 +129,8 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 ///
 /// A `.gz` file is a precompressed copy (`gzip -9n`) of a large file. It is served under that
 /// file's name.
-fn media_type(name: &str) -> Option<&'static str> {
-    match name.rsplit('.').next() {
+fn media_type(file_name: &str) -> Option<&'static str> {
+    match file_name.rsplit('.').next() {
         Some("css") => Some("text/css; charset=utf-8"),
         Some("js") => Some("text/javascript; charset=utf-8"),
         Some("svg") => Some("image/svg+xml"),

@@ -121,6 +121,7 @@ pub struct Chart {
     pub scale: (f64, Unit),
     /// The times at the left and the right edge, in Unix milliseconds.
     pub ends_ms: (u64, u64),
+    /// One entry for each line of the chart.
     pub paths: Vec<DrawnLine>,
     /// The x coordinate and the text of each mark.
     pub marks: Vec<(String, String)>,
@@ -297,7 +298,7 @@ fn table_rows(data: &ChartData, format_cell: impl Fn(Option<f64>) -> String) -> 
 mod tests {
     use super::{ChartData, EventMark, Line, Unit, draw};
 
-    fn plot(values: Vec<Option<f64>>) -> ChartData {
+    fn chart_data(values: Vec<Option<f64>>) -> ChartData {
         let sample_times_ms: Vec<u64> = (1..=values.len() as u64).map(|step| step * 5000).collect();
         let end_ms = *sample_times_ms.last().unwrap();
         let lines = vec![Line {
@@ -326,7 +327,7 @@ mod tests {
 
     #[test]
     fn a_line_is_scaled_to_the_view_box_and_has_gaps_for_missing_values() {
-        let chart = draw(&plot(vec![Some(0.0), Some(80.0), None, Some(40.0)]));
+        let chart = draw(&chart_data(vec![Some(0.0), Some(80.0), None, Some(40.0)]));
         assert_eq!(chart.levels[0].0, "80/s");
         assert_eq!(chart.paths[0].path, "M225.0 120.0h0L450.0 0.0M900.0 60.0h0");
         assert_eq!(chart.description, "Now: Reads 40/s. Highest: 80/s.");
@@ -345,23 +346,23 @@ mod tests {
 
     #[test]
     fn the_table_of_a_long_history_is_short_and_includes_the_newest_value() {
-        let chart = draw(&plot(
+        let chart = draw(&chart_data(
             (0..180).map(|value| Some(f64::from(value))).collect(),
         ));
         assert_eq!(
             (chart.rows.len(), chart.rows[0].figures[0].as_str()),
             (15, "179/s")
         );
-        assert!(draw(&plot(vec![None, None])).is_empty());
+        assert!(draw(&chart_data(vec![None, None])).is_empty());
     }
 
     #[test]
     fn a_long_line_is_downsampled_without_losing_its_peak() {
         let mut day_values: Vec<_> = (0..1440).map(|_| Some(1.0)).collect();
         day_values[701] = Some(100.0);
-        let mut plot = plot(day_values);
-        plot.span_ms = 1440 * 5000;
-        let path = &draw(&plot).paths[0].path;
+        let mut day_data = chart_data(day_values);
+        day_data.span_ms = 1440 * 5000;
+        let path = &draw(&day_data).paths[0].path;
         assert!(path.matches(['M', 'L']).count() <= 180, "{path}");
         assert!(path.contains(" 0.0L"), "{path}");
         // The paths of a page with thirteen such lines must fit into 32 KiB.

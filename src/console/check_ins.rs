@@ -25,6 +25,7 @@ pub const OFFER_PATH: &str = "/support/check-ins/offer";
 struct CheckInsPage {
     page: Page,
     hub: HubView,
+    /// The summary that a check-in sends, as indented JSON.
     summary_json: String,
     success_message: &'static str,
 }

@@ -120,13 +120,13 @@ impl CrashListView {
         };
 
         let mut groups = group_by_cause(matching_reports.crashes);
-        let more = groups.len().saturating_sub(GROUPS_MAX);
+        let hidden_group_count = groups.len().saturating_sub(GROUPS_MAX);
         groups.truncate(GROUPS_MAX);
 
         Ok(Self {
             asked: filter,
             groups,
-            more,
+            more: hidden_group_count,
             unheard: matching_reports.unheard,
             damaged: matching_reports.damaged,
             refused: String::new(),

@@ -187,27 +187,27 @@ impl ChartBuilder {
         }
     }
 
-    pub fn queue_charts(&self, name: &str) -> Charts {
+    pub fn queue_charts(&self, queue_name: &str) -> Charts {
         let matches_activity =
-            |series: &Series, activity| series.object == name && series.activity == activity;
+            |series: &Series, activity| series.object == queue_name && series.activity == activity;
         let lines: [(_, SeriesFilter<'_>); 2] = [
             ("New", &|series| matches_activity(series, NEW_JOBS)),
             ("Tries", &|series| matches_activity(series, JOB_ATTEMPTS)),
         ];
         self.with_backlog(
             self.charts("Jobs", &lines),
-            (SeriesKind::Queue, name),
+            (SeriesKind::Queue, queue_name),
             "Waiting jobs",
         )
     }
 
-    pub fn sink_charts(&self, name: &str) -> Charts {
+    pub fn sink_charts(&self, sink_name: &str) -> Charts {
         let lines: [(_, SeriesFilter<'_>); 1] = [("Changes", &|series| {
-            series.object == name && series.activity == "deliveries"
+            series.object == sink_name && series.activity == "deliveries"
         })];
         self.with_backlog(
             self.charts("Deliveries", &lines),
-            (SeriesKind::Sink, name),
+            (SeriesKind::Sink, sink_name),
             "Waiting changes",
         )
     }

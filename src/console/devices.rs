@@ -113,11 +113,11 @@ pub fn alarm_label(alarm: &str) -> &str {
 }
 
 impl DevicesPage {
-    fn url(&self, filter: Filter, after: &str) -> String {
-        let [fleet, text, after] = [
+    fn url(&self, filter: Filter, after_id: &str) -> String {
+        let [fleet, search_text, after_id] = [
             self.query.fleet.as_deref().unwrap_or_default(),
             &self.query.text,
-            after,
+            after_id,
         ]
         .map(show::escaped);
         let window_parameter = self
@@ -126,7 +126,7 @@ impl DevicesPage {
             .map(|seconds| format!("&within={seconds}s"))
             .unwrap_or_default();
         format!(
-            "{PATH}?fleet={fleet}&search={text}&only={}{window_parameter}&after={after}",
+            "{PATH}?fleet={fleet}&search={search_text}&only={}{window_parameter}&after={after_id}",
             filter.name()
         )
     }
@@ -165,7 +165,7 @@ impl DevicesPage {
         self.list
             .next
             .as_ref()
-            .map(|after| self.url(self.query.filter, after))
+            .map(|after_id| self.url(self.query.filter, after_id))
     }
 }
 

@@ -110,7 +110,7 @@ struct DocumentPage {
     rules: Rules,
 }
 
-fn url_of(name: &str) -> String {
+fn document_url(name: &str) -> String {
     if name == routes::DOCUMENT_NAME {
         ROUTING_TABLE_PATH.to_owned()
     } else {
@@ -118,7 +118,7 @@ fn url_of(name: &str) -> String {
     }
 }
 
-fn name_of(uri: &Uri) -> Result<String, Problem> {
+fn document_name_in(uri: &Uri) -> Result<String, Problem> {
     if uri.path() == ROUTING_TABLE_PATH {
         Ok(routes::DOCUMENT_NAME.to_owned())
     } else {
@@ -224,7 +224,7 @@ fn version_options(
 
 fn redirect_to_version(name: &str, (number, is_new): (u64, bool)) -> Response {
     let success_key = if is_new { "saved" } else { "same" };
-    page::redirect_with_success(&format!("{}?v={number}", url_of(name)), success_key)
+    page::redirect_with_success(&format!("{}?v={number}", document_url(name)), success_key)
 }
 
 pub async fn list(State(node): State<Node>, context: RequestContext) -> HandlerResult {
@@ -275,7 +275,7 @@ impl DocumentPage {
                     format!("Document {name}")
                 },
             ),
-            url: url_of(name),
+            url: document_url(name),
             success_message: "",
             is_routing_table,
             may_change: context.caller.may(permission_to_change(name)),
@@ -468,8 +468,13 @@ impl DocumentPage {
 /// `GET /documents/{name}` and `GET /routes`.
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["v", "done", "path", "find", "rule"])?;
-    let mut document_page =
-        DocumentPage::of(&node, &context, &name_of(&uri)?, query.number("v")?).await?;
+    let mut document_page = DocumentPage::of(
+        &node,
+        &context,
+        &document_name_in(&uri)?,
+        query.number("v")?,
+    )
+    .await?;
     document_page.success_message = page::success_message_from_query(&query, SUCCESS_MESSAGES)?;
 
     if let Some(path) = query.text("path")?
@@ -542,7 +547,7 @@ pub async fn change(
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let name = name_of(&uri)?;
+    let name = document_name_in(&uri)?;
 
     // Handle the rule form before `with_conflict_check`. The middleware has already checked this
     // form against a control state, and made the write conditional on that state.
@@ -562,7 +567,10 @@ pub async fn change(
         node.documents
             .cancel(&context.caller, &name, number)
             .await?;
-        return Ok(page::redirect_with_success(&url_of(&name), "cancelled"));
+        return Ok(page::redirect_with_success(
+            &document_url(&name),
+            "cancelled",
+        ));
     }
 
     if form.text("remove") == "yes" {
@@ -577,7 +585,7 @@ pub async fn change(
                 },
             )
             .await?;
-        return Ok(page::redirect_with_success(&url_of(&name), "removed"));
+        return Ok(page::redirect_with_success(&document_url(&name), "removed"));
     }
 
     let mut editor = Editor::of(&form, &name);
@@ -589,14 +597,14 @@ pub async fn change(
     }
 
     let selected_staged_number = form.number::<u64>("replaces")?;
-    let old_number = if form.has("keep") {
+    let replaced_number = if form.has("keep") {
         None
     } else {
         selected_staged_number
     };
-    if let Some(old_number) = old_number {
+    if let Some(replaced_number) = replaced_number {
         let staged = node.documents.view(&context.caller, &name).await?.staged;
-        if staged.iter().all(|entry| entry.version != old_number) {
+        if staged.iter().all(|entry| entry.version != replaced_number) {
             let staged_numbers: Vec<_> = staged
                 .iter()
                 .map(|entry| entry.version.to_string())
@@ -607,7 +615,7 @@ pub async fn change(
                 staged_numbers.join(", ")
             };
             let detail = format!(
-                "version {old_number} has been replaced, has been cancelled or has taken effect since you opened the form; \
+                "version {replaced_number} has been replaced, has been cancelled or has taken effect since you opened the form; \
                  nothing was saved; saving again adds a version beside those that are staged now: {staged_numbers}"
             );
             return Err(stale::conflict_error(detail).with_field("text").into());
@@ -623,23 +631,25 @@ pub async fn change(
             version_options(&node, &form, base_version)?,
         )
         .await?;
-    let Some(old_number) = old_number.filter(|old_number| *old_number != saved_number) else {
+    let Some(replaced_number) =
+        replaced_number.filter(|replaced_number| *replaced_number != saved_number)
+    else {
         return Ok(redirect_to_version(&name, (saved_number, is_new)));
     };
 
     node.documents
-        .cancel(&context.caller, &name, old_number)
+        .cancel(&context.caller, &name, replaced_number)
         .await
         .map_err(|error| {
             let detail = format!(
-                "version {saved_number} is saved, but version {old_number} is not cancelled: {error}"
+                "version {saved_number} is saved, but version {replaced_number} is not cancelled: {error}"
             );
             Problem {
                 detail,
                 ..error.into()
             }
         })?;
-    let url = format!("{}?v={saved_number}", url_of(&name));
+    let url = format!("{}?v={saved_number}", document_url(&name));
     Ok(page::redirect_with_success(&url, "replaced"))
 }
 

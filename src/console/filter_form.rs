@@ -11,6 +11,7 @@ use ringfort_observe::logline::text;
 pub struct FilterForm(Vec<(&'static str, String)>);
 
 impl FilterForm {
+    /// Reads the filters with these names from a URL's query.
     pub fn of(query: &Query, names: &[&'static str]) -> Result<Self, Problem> {
         let mut filters = Vec::new();
         for &name in names {

@@ -66,19 +66,22 @@ struct FleetsPage {
 }
 
 impl FleetsPage {
-    async fn of(
+    async fn load(
         node: &Node,
         context: &RequestContext,
-        name: Option<&str>,
+        fleet_name: Option<&str>,
         after_blocked_id: &str,
     ) -> Result<Self, NodeError> {
-        let title = name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}"));
+        let title = fleet_name.map_or_else(
+            || "Fleets".to_owned(),
+            |fleet_name| format!("Fleet {fleet_name}"),
+        );
         let page = Page::new(node, context, Section::Devices, title);
-        let (fleet, blocked_ids) = match name {
-            Some(name) => (
-                Some(node.fleets.view(name).await?),
+        let (fleet, blocked_ids) = match fleet_name {
+            Some(fleet_name) => (
+                Some(node.fleets.view(fleet_name).await?),
                 node.fleets
-                    .list_blocked_ids(name, after_blocked_id, BLOCKED_IDS_SHOWN_MAX)
+                    .list_blocked_ids(fleet_name, after_blocked_id, BLOCKED_IDS_SHOWN_MAX)
                     .await?,
             ),
             None => Default::default(),
@@ -167,7 +170,7 @@ fn parse_definition(form: &Form) -> Result<Document, Problem> {
 pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     page::render(&FleetsPage {
         success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
-        ..FleetsPage::of(&node, &context, None, "").await?
+        ..FleetsPage::load(&node, &context, None, "").await?
     })
 }
 
@@ -175,7 +178,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["after", "done", "prefix", "only", "from"])?;
     let fleet_page =
-        FleetsPage::of(&node, &context, Some(&name), query.text_or_empty("after")?).await?;
+        FleetsPage::load(&node, &context, Some(&name), query.text_or_empty("after")?).await?;
     let presence_filter = PresenceFilter::of(&query)?;
 
     let presence_buckets = node.presence.enabled_bucket_names();
@@ -238,7 +241,7 @@ pub async fn change(
     form: Form,
 ) -> HandlerResult {
     let name = FLEET_PARAM.extract(&uri)?;
-    let definition = FleetsPage::of(&node, &context, Some(&name), "")
+    let definition = FleetsPage::load(&node, &context, Some(&name), "")
         .await?
         .edited_definition(&form)?;
 

@@ -152,7 +152,7 @@ impl Form {
 
         let fields = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((decode(name)?, decode(value)?))
+            Ok((decode_component(name)?, decode_component(value)?))
         });
         fields.collect()
     }
@@ -180,11 +180,11 @@ impl Form {
 
     /// Parses a field as a whole number. Returns `None` if the field is empty.
     pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
-        let invalid_error = |_| field_error(name, format!("{name}: must be a whole number"));
+        let not_a_number_error = |_| field_error(name, format!("{name}: must be a whole number"));
         self.non_empty(name)
             .map(str::parse)
             .transpose()
-            .map_err(invalid_error)
+            .map_err(not_a_number_error)
     }
 
     /// Parses a date or time field into the period that it covers, such as a whole day for a date.
@@ -194,7 +194,7 @@ impl Form {
             return Ok(None);
         };
 
-        let invalid_error = || {
+        let not_a_time_error = || {
             field_error(
                 name,
                 format!(
@@ -203,23 +203,24 @@ impl Form {
                 ),
             )
         };
-        Period::parse(text).map(Some).ok_or_else(invalid_error)
+        Period::parse(text).map(Some).ok_or_else(not_a_time_error)
     }
 
-    /// Fails unless the user has typed the resource's `name` into `field`. Destructive actions
+    /// Fails unless the user has typed `resource_name` into `field`. Destructive actions
     /// require this confirmation, because a single click can be an accident.
     pub fn require_typed_name(
         &self,
         field: &str,
         resource_kind: &str,
-        name: &str,
+        resource_name: &str,
     ) -> Result<(), Problem> {
-        if self.text(field).trim() == name {
+        if self.text(field).trim() == resource_name {
             return Ok(());
         }
 
-        let detail =
-            format!("type the {resource_kind}'s name, `{name}`, to confirm; nothing was changed");
+        let detail = format!(
+            "type the {resource_kind}'s name, `{resource_name}`, to confirm; nothing was changed"
+        );
         Err(Problem::unprocessable("not_confirmed", detail).with_field(field))
     }
 
@@ -272,7 +273,7 @@ fn not_a_form_error() -> Problem {
     Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_a_form", detail)
 }
 
-fn decode(text: &str) -> Result<String, Problem> {
+fn decode_component(text: &str) -> Result<String, Problem> {
     let bytes = path::percent_decode(&text.replace('+', "%20"))?;
     String::from_utf8(bytes).map_err(|_invalid| {
         Problem::bad_request("bad_form", "a field is not UTF-8; nothing was changed")

@@ -34,7 +34,7 @@ pub struct Document<'h> {
 }
 
 pub struct Element {
-    pub name: &'static str,
+    pub tag_name: &'static str,
     /// The attributes, as (name, HTML-escaped value) pairs.
     attributes: Vec<(String, String)>,
     start_tag_range: Range<usize>,
@@ -60,8 +60,10 @@ impl<'h> Document<'h> {
         })
     }
 
-    pub fn elements_by_tag(&self, name: &str) -> Vec<ElementId> {
-        self.ids().filter(|id| self[*id].name == name).collect()
+    pub fn elements_by_tag(&self, tag_name: &str) -> Vec<ElementId> {
+        self.ids()
+            .filter(|id| self[*id].tag_name == tag_name)
+            .collect()
     }
 
     pub fn descendants(&self, element_id: ElementId) -> Vec<ElementId> {
@@ -189,7 +191,7 @@ impl Element {
     }
 
     fn render_start_tag(&self) -> String {
-        let mut tag = format!("<{}", self.name);
+        let mut tag = format!("<{}", self.tag_name);
         for (name, value) in &self.attributes {
             let is_boolean = value.is_empty() && name != "value";
             tag += &if is_boolean {
@@ -258,7 +260,7 @@ fn parse_elements(html: &str) -> Result<Vec<Element>, quick_xml::Error> {
 
             let attributes = parse_attributes(tag)?;
             elements.push(Element {
-                name,
+                tag_name: name,
                 attributes,
                 start_tag_range: start..end,
                 content_end: end,

@@ -96,7 +96,7 @@ pub(crate) async fn stream(
     };
 
     let events = stream::unfold(live_stream, |mut live_stream| async {
-        let events = Box::pin(live_stream.next_beat()).await?;
+        let events = Box::pin(live_stream.next_event_batch()).await?;
         Some((Ok::<Bytes, Infallible>(events.into()), live_stream))
     });
     Ok(sse::response(Body::from_stream(events)))
@@ -105,7 +105,7 @@ pub(crate) async fn stream(
 impl LiveStream {
     /// Waits for the next metric sample and returns a batch of events, or `None` when the stream
     /// has ended. The first call does not wait.
-    async fn next_beat(&mut self) -> Option<String> {
+    async fn next_event_batch(&mut self) -> Option<String> {
         let mut events = String::new();
         if self.has_ended {
             return None;

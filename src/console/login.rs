@@ -2,6 +2,7 @@
 //! `/claim`. Claiming a cluster means creating its first user. `Node` checks the credentials, and
 //! the handlers turn the result into a session cookie or an error message.
 
+/// Single sign-on (SSO) through an external identity provider.
 pub mod sign_on;
 
 use askama::Template;
@@ -145,12 +146,12 @@ fn render_sign_on_failure(
         current_url: "/sign-in".to_owned(),
         ..context.clone()
     };
-    let failure = Some(show::sentence(&problem.detail));
+    let sso_error = Some(show::sentence(&problem.detail));
 
     page::render_with_problem(
         &problem,
         &SignInPage {
-            failure,
+            failure: sso_error,
             ..SignInPage::new(node, &context, next)
         },
     )

@@ -32,10 +32,10 @@ mod rows;
 use histogram::Histogram;
 use rows::{RepeatGroup, RepeatMode};
 
-/// The budget of lines to read for one page. It is small because a live page repeats its search at
-/// every update. Each machine gets an equal share, clamped to between `LOG_ROWS_MAX` and
-/// `LOG_PAGE_LINES_MAX`.
-const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
+/// The target number of lines to read for one page, split equally among the machines. Each machine
+/// reads at least a full table (`LOG_ROWS_MAX`) and at most `LOG_PAGE_LINES_MAX`. The target is
+/// small because a live page repeats its search at every update.
+const LINES_READ_TARGET: usize = 3 * LOG_PAGE_LINES_MAX;
 
 /// The maximum number of machine names shown in a row that combines repeated lines.
 const MACHINES_SHOWN_MAX: usize = 3;
@@ -177,7 +177,8 @@ async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
     } else {
         view.node_names.len().max(1)
     };
-    log_query.lines_max = (LINES_READ_MAX / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
+    log_query.lines_max =
+        (LINES_READ_TARGET / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
     let mut log_page = search(node, &log_query).await?;
 
     rows::remove_duplicates(&mut log_page.lines);
@@ -266,7 +267,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     page::render(&LogsPage { page, view })
 }
 
-/// `GET /logs/{file}`: the matching records, untruncated, as one JSON object per line.
+/// `GET /logs/{file}`: downloads the newest matching records, each with its full text, as one JSON
+/// object per line.
 pub async fn download(State(node): State<Node>, uri: Uri) -> HandlerResult {
     check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&parameter_names()[..], &["limit"]].concat())?;

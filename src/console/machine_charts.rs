@@ -107,7 +107,7 @@ impl TimeSlots {
 
     /// Draws the charts of request rate, latency and free disk space. If there are several
     /// machines, adds a chart of the request rate per machine.
-    pub fn charts(&self, activity: &Activity, names: &MachineNames) -> Vec<Chart> {
+    pub fn charts(&self, activity: &Activity, machine_names: &MachineNames) -> Vec<Chart> {
         let slot_samples: BTreeMap<NodeId, SlotSamples> = activity
             .machines
             .iter()
@@ -161,7 +161,7 @@ impl TimeSlots {
                 "chart-machines",
                 "Requests by machine",
                 Unit::PerSecond,
-                lines_by_machine(&slot_samples, names, request_rate),
+                lines_by_machine(&slot_samples, machine_names, request_rate),
             ));
         }
 
@@ -170,7 +170,7 @@ impl TimeSlots {
             "chart-disk",
             "Free disk space",
             Unit::Bytes,
-            lines_by_machine(&slot_samples, names, free_bytes),
+            lines_by_machine(&slot_samples, machine_names, free_bytes),
         ));
         charts
     }
@@ -182,7 +182,7 @@ impl TimeSlots {
     ) -> impl Iterator<Item = &Sample> {
         slot_samples
             .values()
-            .filter_map(move |machine| machine.get(slot_index)?.as_ref())
+            .filter_map(move |machine_samples| machine_samples.get(slot_index)?.as_ref())
     }
 
     fn rate_lines(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
@@ -216,7 +216,7 @@ impl TimeSlots {
     }
 
     fn latency_lines(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
-        let lines: [(&str, &str, usize, PercentileGetter); 4] = [
+        let line_specs: [(&str, &str, usize, PercentileGetter); 4] = [
             ("Reads, median", "c1 thin", 0, |sample| sample.p50_us),
             ("Reads, 99th percentile", "c1", 0, |sample| sample.p99_us),
             ("Writes, median", "c2 thin", 1, |sample| sample.p50_us),
@@ -241,7 +241,7 @@ impl TimeSlots {
                     .map(|slot_index| latency_in_slot(operation_index, percentile_of, slot_index))
                     .collect(),
             };
-        lines.into_iter().map(build_line).collect()
+        line_specs.into_iter().map(build_line).collect()
     }
 }
 
@@ -286,14 +286,14 @@ pub async fn charts_of_machine(node: &Node, machine_id: NodeId) -> Charts {
 /// Builds one chart line for each of the first [`MACHINE_LINES_MAX`] machines.
 fn lines_by_machine(
     slot_samples: &BTreeMap<NodeId, SlotSamples>,
-    names: &MachineNames,
+    machine_names: &MachineNames,
     value_of: impl Fn(&Sample) -> Option<f64>,
 ) -> Vec<Line> {
     let lines = slot_samples
         .iter()
         .take(MACHINE_LINES_MAX)
         .map(|(node_id, machine_samples)| Line {
-            name: names
+            name: machine_names
                 .get(node_id)
                 .cloned()
                 .unwrap_or_else(|| node_id.to_string()),

@@ -250,7 +250,8 @@ impl Page {
         section: Section,
         title: impl Into<String>,
     ) -> Self {
-        let may_observe = context.caller.may(Need::Observe) && !context.caller.is_limited();
+        let may_observe =
+            context.caller.may(Need::Observe) && !context.caller.has_restricted_access();
         // A browser session always counts as signed in, because its user needs the user menu to
         // sign out or change the password. A token counts only if it has the right to observe the
         // cluster.
@@ -284,13 +285,19 @@ impl Page {
     /// Renders a hidden field for an edit form. The submission then fails if the edited resource
     /// was removed and recreated after the form was shown.
     pub fn identity_field(&self, kind: Editable, name: &str) -> Safe<String> {
-        stale::version_field(stale::IDENTITY_FIELD, &self.state.identity_tag(kind, name))
+        stale::version_field(
+            stale::RESOURCE_GENERATION_FIELD,
+            &self.state.resource_generation_tag(kind, name),
+        )
     }
 
     /// Renders a hidden field for an edit form. The submission then fails if one of the edited
     /// resource's secrets changed after the form was shown.
     pub fn secrets_field(&self, kind: Editable, name: &str) -> Safe<String> {
-        stale::version_field(stale::SECRETS_FIELD, &self.state.secrets_tag(kind, name))
+        stale::version_field(
+            stale::SECRETS_VERSION_FIELD,
+            &self.state.secrets_tag(kind, name),
+        )
     }
 
     /// Builds the frame for a healthy cluster and a local caller with all rights.
@@ -371,8 +378,8 @@ impl Page {
         self.alarms.iter().min_by_key(|alarm| alarm.severity)
     }
 
-    /// Returns the alarm count to show in the header. The result is always at least 1. Alarms that
-    /// are caused by another alarm are not counted, because they need no action of their own.
+    /// Returns the number of root-cause alarms, for the header. Call it only if `alarms` is not
+    /// empty: it returns at least 1, even if every alarm is caused by another.
     pub fn alarm_count(&self) -> u64 {
         self.alarms
             .iter()

@@ -253,7 +253,7 @@ fn summarize(
     }: HealthCounts,
     are_all_machines_up: bool,
 ) -> (&'static str, String) {
-    let format_count = |count: usize| show::plural(count as u64, "part", "parts");
+    let format_parts = |count: usize| show::plural(count as u64, "part", "parts");
     let moving_count = ring.moving_partition_count();
 
     match (under_replicated_count, unavailable_count) {
@@ -261,7 +261,7 @@ fn summarize(
             "bad",
             format!(
                 "Too few copies of {} are available: some requests are refused.",
-                format_count(unavailable_count)
+                format_parts(unavailable_count)
             ),
         ),
         (_, 0)
@@ -273,7 +273,7 @@ fn summarize(
                 "warn",
                 format!(
                     "All data is available. The move of {} is paused.",
-                    format_count(moving_count)
+                    format_parts(moving_count)
                 ),
             )
         }
@@ -288,7 +288,7 @@ fn summarize(
                 "ok",
                 format!(
                     "All data is available. Moving to other machines: {}.",
-                    format_count(moving_count)
+                    format_parts(moving_count)
                 ),
             )
         }
@@ -296,14 +296,14 @@ fn summarize(
             "warn",
             format!(
                 "All data is available. Machines are still completing their copies of {}.",
-                format_count(under_replicated_count)
+                format_parts(under_replicated_count)
             ),
         ),
         (1.., 0) => (
             "warn",
             format!(
                 "All data is available, but copies of {} are missing.",
-                format_count(under_replicated_count)
+                format_parts(under_replicated_count)
             ),
         ),
         (0, 0) => ("ok", "All copies are there.".to_owned()),

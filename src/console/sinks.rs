@@ -332,7 +332,7 @@ async fn save_sink(
     context: RequestContext,
     name: &str,
     form: &Form,
-    success_key: &str,
+    success_message_key: &str,
 ) -> HandlerResult {
     let url = format!("{LIST_PATH}/{name}");
     let secret = node
@@ -341,7 +341,7 @@ async fn save_sink(
         .await?
         .secret;
     let Some(secret) = secret else {
-        return Ok(page::redirect_with_success(&url, success_key));
+        return Ok(page::redirect_with_success(&url, success_message_key));
     };
 
     let context = RequestContext {
@@ -410,7 +410,7 @@ async fn apply_action(
     match action {
         "pause" => run_action(SinkAction::Pause).await,
         "resume" => run_action(SinkAction::Resume).await,
-        "copy" => run_action(SinkAction::Copy).await,
+        "copy" => run_action(SinkAction::StartFullCopy).await,
         "remove" => {
             run_action(SinkAction::Remove {
                 accept_loss: form.non_empty("accept_loss").is_some(),

@@ -22,9 +22,9 @@ impl FormatLevelHook {
     }
 
     /// Runs the callback, if one is set. After an error the caller must not store the new level.
-    pub(crate) fn run_before_storing(&self, format: &StoredLevel) -> io::Result<()> {
+    pub(crate) fn run_before_storing(&self, new_level: &StoredLevel) -> io::Result<()> {
         match self.0.get() {
-            Some(callback) => callback(format),
+            Some(callback) => callback(new_level),
             None => Ok(()),
         }
     }

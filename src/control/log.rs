@@ -75,7 +75,8 @@ impl writer::CommitListener for JournalGroupTracker {
     }
 
     fn on_refusal(&mut self, _records: &[writer::RecordBytes], _last_sequence: Sequence) {
-        // Refused records are in no group, so there is nothing to track. `write_all` retries them.
+        // Refused records are in no group, so there is nothing to track. `write_with_retries`
+        // retries them.
     }
 }
 
@@ -199,10 +200,10 @@ impl Log {
     }
 
     /// How long the current write has been waiting for the disk.
-    pub fn stalled_for(&self) -> Duration {
+    pub fn current_write_duration(&self) -> Duration {
         match self.write_started_ms.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
-            since_ms => Uptime::from_millis(since_ms - 1).elapsed(),
+            started_ms_plus_one => Uptime::from_millis(started_ms_plus_one - 1).elapsed(),
         }
     }
 
@@ -247,7 +248,7 @@ impl Log {
             .map(|record| record.len() as u64)
             .sum::<u64>();
 
-        let result = self.write_all(records).await;
+        let result = self.write_with_retries(records).await;
         self.write_started_ms.store(0, Ordering::Relaxed);
         result
     }
@@ -256,7 +257,10 @@ impl Log {
         clippy::result_large_err,
         reason = "openraft's traits return this error"
     )]
-    async fn write_all(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, RaftStorageError> {
+    async fn write_with_retries(
+        &self,
+        records: Vec<Vec<u8>>,
+    ) -> Result<Vec<Sequence>, RaftStorageError> {
         let mut sequences = Vec::with_capacity(records.len());
 
         // On a full disk, the journal refuses a record and all records after it. The durable
@@ -397,10 +401,10 @@ impl RaftLogStorage<RaftTypes> for Log {
         // new level on disk first. The level determines which releases can read the data.
         for entry in &entries {
             if let openraft::EntryPayload::Normal(command) = &entry.payload
-                && let Some(format) = command.raised_format()
+                && let Some(format_level) = command.proposed_level()
             {
                 self.format_level_hook
-                    .run_before_storing(format)
+                    .run_before_storing(format_level)
                     .map_err(write_error)?;
             }
         }

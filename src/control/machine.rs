@@ -169,13 +169,13 @@ impl StateMachine {
 fn log_audit_entry(entry: &audit::AuditEntry) {
     let audit::AuditEntry {
         seq,
-        author: by,
-        description: what,
+        author,
+        description,
         outcome,
         ..
     } = entry;
-    let from = by.address.map(tracing::field::display);
-    tracing::info!(target: "ringfort::audit", seq, by = by.name, via = ?by.via, from, what, ?outcome, "a change");
+    let client_address = author.address.map(tracing::field::display);
+    tracing::info!(target: "ringfort::audit", seq, by = author.name, via = ?author.via, from = client_address, what = description, ?outcome, "a change");
 }
 
 /// Builds a snapshot's metadata for openraft. Fails if the membership is invalid.
@@ -185,7 +185,7 @@ pub fn snapshot_meta(
 ) -> Result<SnapshotMeta<u64, EmptyNode>, RaftStorageError> {
     let last_membership = membership
         .to_stored_membership()
-        .ok_or_else(|| read_error("it names no group"))?;
+        .ok_or_else(|| snapshot_read_error("it names no group"))?;
     let snapshot_id = match last_entry {
         Some(id) => format!("{}-{}-{}", id.term, id.node, id.index),
         None => "none".to_owned(),
@@ -198,11 +198,11 @@ pub fn snapshot_meta(
     })
 }
 
-fn read_error(error: impl std::fmt::Display) -> RaftStorageError {
+fn snapshot_read_error(error: impl std::fmt::Display) -> RaftStorageError {
     StorageIOError::read_snapshot(None, AnyError::error(error)).into()
 }
 
-fn write_error(error: impl std::fmt::Display) -> RaftStorageError {
+fn snapshot_write_error(error: impl std::fmt::Display) -> RaftStorageError {
     StorageIOError::write_snapshot(None, AnyError::error(error)).into()
 }
 
@@ -210,11 +210,12 @@ fn write_error(error: impl std::fmt::Display) -> RaftStorageError {
 fn read_stored_snapshot(
     snapshot_writer: &SnapshotWriter,
 ) -> Result<Option<Snapshot<RaftTypes>>, RaftStorageError> {
-    let Some(bytes) = snapshot::read_bytes(snapshot_writer.path()).map_err(read_error)? else {
+    let Some(bytes) = snapshot::read_bytes(snapshot_writer.path()).map_err(snapshot_read_error)?
+    else {
         return Ok(None);
     };
 
-    let stored_snapshot = snapshot::decode(&bytes).map_err(read_error)?;
+    let stored_snapshot = snapshot::decode(&bytes).map_err(snapshot_read_error)?;
     Ok(Some(Snapshot {
         meta: snapshot_meta(stored_snapshot.last_entry, &stored_snapshot.membership)?,
         snapshot: Box::new(Cursor::new(bytes)),
@@ -230,7 +231,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         let stored_membership = self
             .membership
             .to_stored_membership()
-            .ok_or_else(|| read_error("it names no group"))?;
+            .ok_or_else(|| snapshot_read_error("it names no group"))?;
         Ok((self.last_applied.map(Into::into), stored_membership))
     }
 
@@ -282,7 +283,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         let snapshot_writer = Arc::clone(&self.snapshot_writer);
         blocking::run(move || read_stored_snapshot(&snapshot_writer))
             .await
-            .map_err(read_error)?
+            .map_err(snapshot_read_error)?
     }
 }
 
@@ -297,17 +298,19 @@ impl StateMachine {
         meta: &SnapshotMeta<u64, EmptyNode>,
         bytes: Vec<u8>,
     ) -> Result<(), RaftStorageError> {
-        let received_snapshot = snapshot::decode(&bytes).map_err(write_error)?;
+        let received_snapshot = snapshot::decode(&bytes).map_err(snapshot_write_error)?;
         if received_snapshot.last_entry != meta.last_log_id.map(Into::into)
             || received_snapshot.membership != MembershipEntry::from(&meta.last_membership)
         {
-            return Err(write_error("it does not match its leader's description"));
+            return Err(snapshot_write_error(
+                "it does not match its leader's description",
+            ));
         }
 
         if let Some(format) = &received_snapshot.state.sections.format {
             self.format_level_hook
                 .run_before_storing(format)
-                .map_err(write_error)?;
+                .map_err(snapshot_write_error)?;
         }
 
         // If the logs have diverged, write the `Fork` file, which tells the next start which
@@ -327,8 +330,8 @@ impl StateMachine {
             };
             blocking::run(move || fork.write(&control_dir))
                 .await
-                .map_err(write_error)?
-                .map_err(write_error)?;
+                .map_err(snapshot_write_error)?
+                .map_err(snapshot_write_error)?;
         }
 
         write_snapshot_file(
@@ -337,7 +340,7 @@ impl StateMachine {
             move || bytes,
         )
         .await
-        .map_err(write_error)?;
+        .map_err(snapshot_write_error)?;
         if first_bucket_to_drop.is_some() {
             // Do not publish the new state. It assigns some bucket ids to different buckets, so the
             // data stored under those ids would appear in the wrong buckets.
@@ -397,7 +400,7 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
         let snapshot_writer = Arc::clone(&self.snapshot_writer);
         let stored_snapshot = blocking::run(move || read_stored_snapshot(&snapshot_writer))
             .await
-            .map_err(read_error)??;
+            .map_err(snapshot_read_error)??;
         Ok(stored_snapshot.unwrap_or_else(|| Snapshot {
             meta: SnapshotMeta::default(),
             snapshot: Box::new(Cursor::new(Vec::new())),

@@ -115,7 +115,7 @@ impl MatchIndexes {
     /// `None`, the applied membership is used.
     pub fn check_commit(
         &self,
-        committed: EntryId,
+        committed_entry: EntryId,
         local_last_index: Option<u64>,
         ballot: Option<Ballot>,
         members: Option<&Members>,
@@ -134,14 +134,14 @@ impl MatchIndexes {
             } else {
                 None
             };
-            match_index.is_some_and(|index| index >= committed.index)
+            match_index.is_some_and(|index| index >= committed_entry.index)
         };
         if members.voters.is_empty() || members.is_majority(has_entry) {
             return Ok(());
         }
 
         Err(CommitWithoutMajority {
-            index: committed.index,
+            index: committed_entry.index,
             voters: members.voters.clone(),
             local_last_index,
             match_indexes: table.indexes.clone(),

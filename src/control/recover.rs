@@ -97,8 +97,8 @@ fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     let snapshot = snapshot::read(dir)?;
     let mut log_cache = LogCache::for_replay(snapshot.last_entry);
     let (superblock, recovery_report) =
-        recovery::replay_read_only(&disk, &mut |records, group_end| {
-            log_cache.replay(records, group_end)
+        recovery::replay_read_only(&disk, &mut |records, batch_end| {
+            log_cache.replay(records, batch_end)
         })?;
     log_cache.finish_replay()?;
 
@@ -231,7 +231,7 @@ pub async fn request_status(
 /// Whether a peer confirms that it is barred from voting because it has lost data. Returns false if
 /// the peer does not respond. That is safe, because wrongly counting the peer as a working voter
 /// can at worst prevent a recovery.
-pub async fn confirms_lost_vote(
+pub async fn confirms_barred_from_voting(
     transport: &dyn RaftTransport,
     peer: NodeId,
     generation: u64,
@@ -382,7 +382,7 @@ fn staging_dir(dir: &Path) -> PathBuf {
     dir.with_extension("fresh")
 }
 
-fn replace_error() -> impl FnOnce(std::io::Error) -> JournalError {
+fn replacement_error_mapper() -> impl FnOnce(std::io::Error) -> JournalError {
     JournalError::io("setting the old control journal aside")
 }
 
@@ -393,24 +393,30 @@ fn replace_error() -> impl FnOnce(std::io::Error) -> JournalError {
 /// staging directory is removed, so that it cannot later replace a newer state.
 pub fn finish_interrupted_replace(dir: &Path) -> Result<bool, JournalError> {
     let staging_dir = staging_dir(dir);
-    if !staging_dir.try_exists().map_err(replace_error())? {
+    if !staging_dir
+        .try_exists()
+        .map_err(replacement_error_mapper())?
+    {
         return Ok(false);
     }
 
     // An empty `dir` also means that the old directory was moved away. Locking the data directory
     // recreates a missing `dir` as an empty one.
-    let is_old_dir_moved =
-        !dir.exists() || fs::read_dir(dir).map_err(replace_error())?.next().is_none();
+    let is_old_dir_moved = !dir.exists()
+        || fs::read_dir(dir)
+            .map_err(replacement_error_mapper())?
+            .next()
+            .is_none();
     let is_between_renames = is_old_dir_moved
         && staging_dir
             .join(snapshot::FILE_NAME)
             .try_exists()
-            .map_err(replace_error())?;
+            .map_err(replacement_error_mapper())?;
 
     if is_between_renames {
-        rename_durably(&staging_dir, dir).map_err(replace_error())?;
+        rename_durably(&staging_dir, dir).map_err(replacement_error_mapper())?;
     } else {
-        fs::remove_dir_all(&staging_dir).map_err(replace_error())?;
+        fs::remove_dir_all(&staging_dir).map_err(replacement_error_mapper())?;
     }
     Ok(is_between_renames)
 }
@@ -434,7 +440,7 @@ fn replace_directory(
     start_snapshot: &Snapshot,
 ) -> Result<(), JournalError> {
     let staging_dir = staging_dir(dir);
-    data_dir::create_private_dir(&staging_dir).map_err(replace_error())?;
+    data_dir::create_private_dir(&staging_dir).map_err(replacement_error_mapper())?;
 
     let disk = Arc::new(FsDisk::new(staging_dir.clone()));
     let (mut journal, _) = recovery::open(disk, SEGMENT_SIZES, Some(identity), &mut |_, _| Ok(()))?;
@@ -466,8 +472,8 @@ fn replace_directory(
             &start_snapshot.state,
         ),
     )
-    .map_err(replace_error())?;
+    .map_err(replacement_error_mapper())?;
 
-    rename_durably(dir, quarantine_dir).map_err(replace_error())?;
-    rename_durably(&staging_dir, dir).map_err(replace_error())
+    rename_durably(dir, quarantine_dir).map_err(replacement_error_mapper())?;
+    rename_durably(&staging_dir, dir).map_err(replacement_error_mapper())
 }

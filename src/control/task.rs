@@ -11,6 +11,7 @@ pub(crate) fn spawn<T: Send + 'static>(
     spawn_metered(tasks::track_short_lived(name, task))
 }
 
+/// Spawns a task that is already wrapped to record its metrics.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one place of this layer that spawns"

@@ -12,8 +12,8 @@ use ringfort_store::identity;
 
 /// Reads the node's files. The caller has already validated the configuration by loading it.
 pub(super) fn run(config: &Config) -> Result<u8, Failure> {
-    let to_read_failure = |description: &str, error: &dyn std::fmt::Display| {
-        Failure::new(Exit::BadData, format!("{description}: {error}"))
+    let to_read_failure = |failed_part: &str, error: &dyn std::fmt::Display| {
+        Failure::new(Exit::BadData, format!("{failed_part}: {error}"))
     };
     config
         .tls_files()

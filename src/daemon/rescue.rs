@@ -103,7 +103,7 @@ async fn serve(config: &Config, logs: &Logs, handover_text: &str) -> Result<Exit
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error))?;
     rescue.start_log_file(logs);
 
-    let listeners = bind(config).await?;
+    let listeners = bind_listeners(config).await?;
     let addresses: Vec<String> = listeners
         .addresses()
         .iter()
@@ -141,7 +141,7 @@ async fn serve(config: &Config, logs: &Logs, handover_text: &str) -> Result<Exit
 
 /// Binds the worker's addresses, but skips the TLS addresses if there is no usable certificate. If
 /// binding fails, binds only the control socket (the local Unix socket).
-async fn bind(config: &Config) -> Result<Listeners, Failure> {
+async fn bind_listeners(config: &Config) -> Result<Listeners, Failure> {
     let cert_files = config
         .tls_files()
         .ok()
@@ -152,7 +152,7 @@ async fn bind(config: &Config) -> Result<Listeners, Failure> {
         });
     let cert_files =
         cert_files.or_else(|| certificate::uploaded::existing_files(&config.data_dir()));
-    let server_cert = certificate::for_stopped_node(&config.data_dir(), cert_files.as_ref());
+    let server_cert = certificate::for_rescue_console(&config.data_dir(), cert_files.as_ref());
     let tls = server_cert.and_then(|server_cert| {
         Tls::new(server_cert.certified_key, config.tls_record_bytes()).ok()
     });

@@ -269,7 +269,7 @@ impl ActivityCollector {
         let request = DiagnosisRequest::Activity { span_s, partitions };
         match self
             .cluster
-            .diagnose_one(node, &request, async {
+            .diagnose_local_or_peer(node, &request, async {
                 self.activity_response(span_s, partitions)
             })
             .await

@@ -302,7 +302,7 @@ impl Alarms {
         let mut findings = self.disk_findings();
         findings.extend(self.missing_file_finding());
         findings.extend(self.store_findings());
-        findings.extend(self.process_findings());
+        findings.extend(self.findings_about_process());
 
         let (token_refusals, other_refusals): (Vec<_>, Vec<_>) = self
             .refusals
@@ -447,7 +447,7 @@ impl Alarms {
             ));
         }
 
-        let p99_ms = self.sampler.slow_sync_ms()?;
+        let p99_ms = self.sampler.slow_sync_p99_ms()?;
 
         // A sync also seems slow when the process is starved of CPU time. Late timers indicate such
         // starvation, so do not blame the disk then.
@@ -523,7 +523,7 @@ impl Alarms {
             .control
             .state()
             .layout
-            .has_co_owners(self.cluster.identity.node)
+            .has_co_owners_everywhere(self.cluster.identity.node)
         {
             true => "The other machines serve it, unless its bucket has only one copy.",
             false => "This machine has the only copy.",
@@ -588,18 +588,18 @@ impl Alarms {
     fn dropped_log_lines_finding(&self) -> Option<Finding> {
         let DroppedLineCounts {
             rate_limited_count,
-            lost_count: no_space_count,
-            stderr_dropped_count: unprinted_count,
+            lost_count: lost_line_count,
+            stderr_dropped_count: stderr_drop_count,
         } = self.black_box.logs()?.dropped_line_counts();
         let mut previous_total = self.dropped_log_line_count.lock();
-        if rate_limited_count + no_space_count + unprinted_count <= *previous_total {
+        if rate_limited_count + lost_line_count + stderr_drop_count <= *previous_total {
             return None;
         }
-        *previous_total = rate_limited_count + no_space_count + unprinted_count;
+        *previous_total = rate_limited_count + lost_line_count + stderr_drop_count;
 
-        if unprinted_count > 0 && rate_limited_count + no_space_count == 0 {
+        if stderr_drop_count > 0 && rate_limited_count + lost_line_count == 0 {
             let cause = format!(
-                "Nothing reads the output of this machine: {unprinted_count} lines of its log were not shown there since the \
+                "Nothing reads the output of this machine: {stderr_drop_count} lines of its log were not shown there since the \
                  start. They are in `ringfort logs`."
             );
             let remedy =
@@ -609,7 +609,7 @@ impl Alarms {
 
         let cause = format!(
             "Lines of the log are dropped: since the start {rate_limited_count} because one place logged too much, and \
-             {no_space_count} for lack of room."
+             {lost_line_count} for lack of room."
         );
         let remedy =
             "Look in its log for a line that comes again and again, and correct its cause.";
@@ -856,7 +856,7 @@ fn clock_skew_finding(state: &State, node: NodeId, offset_ms: i64) -> Finding {
     }
 }
 
-fn clock_jump_finding(node: NodeId, name: &str, jump_ms: i64) -> Finding {
+fn clock_jump_finding(node: NodeId, machine_name: &str, jump_ms: i64) -> Finding {
     let (direction, consequence) = if jump_ms > 0 {
         let days = CLOCK_TRUSTED_AFTER.as_secs() / 86_400;
         let expiry_note = format!(
@@ -871,7 +871,7 @@ fn clock_jump_finding(node: NodeId, name: &str, jump_ms: i64) -> Finding {
     };
 
     let cause = format!(
-        "The clock of machine `{name}` went {direction} by {}.",
+        "The clock of machine `{machine_name}` went {direction} by {}.",
         two_unit_duration(jump_ms.unsigned_abs())
     );
     let remedy = format!(

@@ -161,14 +161,14 @@ impl BlackBox {
             return false;
         }
 
-        let is_caught_up = self.try_send_batch(holder, log_name, progress).await;
-        progress.retry_at = is_caught_up.is_none().then(|| time::mono() + RETRY_DELAY);
-        if is_caught_up.is_none() {
+        let send_outcome = self.try_send_batch(holder, log_name, progress).await;
+        progress.retry_at = send_outcome.is_none().then(|| time::mono() + RETRY_DELAY);
+        if send_outcome.is_none() {
             // Forget the position, so that the next attempt asks the holder where its copy ends. By
             // then, the holder may have been replaced or may have lost its copy.
             progress.position = None;
         }
-        is_caught_up.unwrap_or(false)
+        send_outcome.unwrap_or(false)
     }
 
     /// Sends the next batch, and returns whether the holder has caught up with the log. Returns

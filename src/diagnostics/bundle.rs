@@ -40,7 +40,7 @@ use crate::history::series::{Range, Sample};
 use crate::history::trends::Trends;
 use crate::inside::last_minutes::LastMinutes;
 use crate::log_search::{LineView, LogQuery, LogSearch};
-use crate::secrets::Secrets;
+use crate::secrets::SecretScanner;
 use crate::status::StatusReporter;
 use crate::summary::SummaryCollector;
 use crate::timeline::{Filter, Timeline};
@@ -214,14 +214,14 @@ async fn collect_part(
     source: &'static str,
     collector: Collector<'_>,
 ) -> CollectedPart {
-    let started = time::mono();
+    let started_at = time::mono();
     let result = tokio::time::timeout(PART_TIMEOUT, collector).await;
     let result = result.unwrap_or(Err(CollectError::Timeout));
     CollectedPart {
         name,
         source,
         result,
-        took_ms: time::millis(started.elapsed()),
+        took_ms: time::millis(started_at.elapsed()),
     }
 }
 
@@ -325,8 +325,11 @@ impl Bundles {
         } else {
             NameRedactor::Shown
         };
-        let secrets =
-            Secrets::collect_with_config(self.disk.dir(), &state, &self.configuration.current());
+        let secrets = SecretScanner::collect_with_config(
+            self.disk.dir(),
+            &state,
+            &self.configuration.current(),
+        );
 
         let local_name = self.cluster.identity.name.clone();
         let vendor_key = self.configuration.current().support.key.clone();
@@ -352,7 +355,7 @@ impl Bundles {
             bundle.view.id,
             bundle.view.bytes >> 10
         );
-        self.audit_step(caller, audit_text).await;
+        self.audit_bundle_step(caller, audit_text).await;
         Ok(bundle)
     }
 
@@ -474,11 +477,11 @@ impl Bundles {
 
     /// Collects up to `count_max` complete crash reports.
     async fn collect_crash_reports(&self, count_max: usize) -> Result<Value, CollectError> {
-        let listing = self
+        let crash_list = self
             .crash_reports
             .collect_matching(&CrashQuery::default())
             .await;
-        let reports = listing
+        let reports = crash_list
             .crashes
             .iter()
             .take(count_max)
@@ -489,9 +492,9 @@ impl Bundles {
             .filter_map(Result::ok)
             .collect();
 
-        let has_more = listing.crashes.len() > count_max;
+        let has_more = crash_list.crashes.len() > count_max;
         Ok(
-            json!({ "crashes": reports, "unheard": listing.unheard, "damaged": listing.damaged, "more": has_more }),
+            json!({ "crashes": reports, "unheard": crash_list.unheard, "damaged": crash_list.damaged, "more": has_more }),
         )
     }
 
@@ -533,7 +536,7 @@ impl Bundles {
         let mut line_count = 0;
         let mut text_bytes = 0;
         let mut oldest_key = None;
-        let started = time::mono();
+        let started_at = time::mono();
         let mut unresponsive_machines = BTreeMap::new();
         let mut has_more = true;
 
@@ -541,7 +544,7 @@ impl Bundles {
         while has_more
             && line_count < count_max
             && text_bytes < BUNDLE_LOG_BYTES_MAX
-            && started.elapsed() < PART_TIMEOUT / 2
+            && started_at.elapsed() < PART_TIMEOUT / 2
         {
             let query = LogQuery {
                 before: oldest_key,
@@ -623,7 +626,7 @@ pub(super) fn pack_offline(
     pack(
         parts,
         NameRedactor::Shown,
-        &Secrets::collect(data_dir, &State::default(), &[]),
+        &SecretScanner::collect(data_dir, &State::default(), &[]),
         options,
         machine_name,
         vendor_key,
@@ -635,7 +638,7 @@ pub(super) fn pack_offline(
 fn pack(
     parts: Vec<CollectedPart>,
     mut name_redactor: NameRedactor,
-    secrets: &Secrets,
+    secrets: &SecretScanner,
     options: BundleOptions,
     machine_name: &str,
     vendor_key: Option<&AgeKey>,

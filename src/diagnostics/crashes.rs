@@ -62,7 +62,7 @@ const CRASH_DELIVERY_INTERVAL: Duration = Duration::from_secs(15);
 /// the cluster's configuration. The list tells the [`crash_sender`] process where to send reports.
 const PEER_LIST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-const PANIC_WINDOW: Duration = Duration::from_secs(60);
+const PANIC_RATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Limits how often the panics of each cause are reported. The map is keyed by crash fingerprint, a
 /// hash that identifies the cause.
@@ -83,7 +83,7 @@ impl PanicLimiter {
     fn admit(&mut self, cause: &str, now: Instant) -> Option<u64> {
         if self.0.len() >= PANIC_CAUSES_MAX && !self.0.contains_key(cause) {
             self.0.retain(|_, window| {
-                now.saturating_duration_since(window.window_start) < PANIC_WINDOW
+                now.saturating_duration_since(window.window_start) < PANIC_RATE_WINDOW
             });
             if self.0.len() >= PANIC_CAUSES_MAX {
                 return None;
@@ -95,7 +95,7 @@ impl PanicLimiter {
             reported_in_window: 0,
             suppressed_count: 0,
         });
-        if now.saturating_duration_since(window.window_start) >= PANIC_WINDOW {
+        if now.saturating_duration_since(window.window_start) >= PANIC_RATE_WINDOW {
             (window.window_start, window.reported_in_window) = (now, 0);
         }
 
@@ -546,7 +546,7 @@ pub async fn list_stored_reports(data_dir: &Path) -> Result<CrashListing, NodeEr
 mod tests {
     use std::time::Duration;
 
-    use super::{PANIC_CAUSES_MAX, PANIC_REPORTS_PER_MINUTE, PANIC_WINDOW, PanicLimiter};
+    use super::{PANIC_CAUSES_MAX, PANIC_RATE_WINDOW, PANIC_REPORTS_PER_MINUTE, PanicLimiter};
     use ringfort_base::time;
 
     #[test]
@@ -564,7 +564,7 @@ mod tests {
             ],
             [None, None, Some(0)]
         );
-        assert_eq!(limiter.admit("a", now + PANIC_WINDOW), Some(2));
+        assert_eq!(limiter.admit("a", now + PANIC_RATE_WINDOW), Some(2));
     }
 
     #[test]
@@ -579,7 +579,7 @@ mod tests {
             (PANIC_CAUSES_MAX, PANIC_CAUSES_MAX)
         );
         assert_eq!(
-            limiter.admit("new", now + PANIC_WINDOW + Duration::from_millis(1)),
+            limiter.admit("new", now + PANIC_RATE_WINDOW + Duration::from_millis(1)),
             Some(0)
         );
     }

@@ -214,7 +214,7 @@ impl Introspection {
     pub async fn report_of(self: &Arc<Self>, node: NodeId) -> Result<Arc<Inside>, &'static str> {
         let DiagnosisResponse::Internals(Blob(json)) = self
             .cluster
-            .diagnose_one(
+            .diagnose_local_or_peer(
                 node,
                 &DiagnosisRequest::Internals,
                 self.handle_report_request(),
@@ -474,9 +474,9 @@ fn task_view(stats: &TaskStats, busy_percent: f64) -> TaskView {
 }
 
 // These are values of `ThreadView::state`.
-const RUNNING: &str = "running";
-const DISK_WAIT: &str = "waits for a disk";
-const SLEEPING: &str = "sleeping";
+const STATE_RUNNING: &str = "running";
+const STATE_DISK_WAIT: &str = "waits for a disk";
+const STATE_SLEEPING: &str = "sleeping";
 
 fn thread_views() -> Vec<ThreadView> {
     let mut threads: BTreeMap<String, ThreadView> = BTreeMap::new();
@@ -504,8 +504,8 @@ fn thread_views() -> Vec<ThreadView> {
         // Only one state is shown for all threads with the same name. "Running" takes precedence,
         // and a disk wait takes precedence over sleeping.
         if view.state.is_empty()
-            || state == RUNNING
-            || (state == DISK_WAIT && view.state == SLEEPING)
+            || state == STATE_RUNNING
+            || (state == STATE_DISK_WAIT && view.state == STATE_SLEEPING)
         {
             view.state = state.to_owned();
         }
@@ -537,10 +537,10 @@ fn parse_thread_stat(stat: &str) -> Option<(String, &'static str, u64)> {
     };
 
     let state = match *fields.first()? {
-        "R" => RUNNING,
-        "D" => DISK_WAIT,
+        "R" => STATE_RUNNING,
+        "D" => STATE_DISK_WAIT,
         "T" | "t" => "stopped",
-        _ => SLEEPING,
+        _ => STATE_SLEEPING,
     };
     // User and system time are fields 14 and 15 of the line, and `fields` starts at field 3.
     Some((

@@ -5,7 +5,10 @@ use ringfort_runtime::telemetry::{LATENCY_BUCKET_COUNT, bucket_min_us};
 
 /// Returns the latency at the given percentile, interpolated within its histogram bucket. Returns
 /// `None` for an empty histogram.
-pub(crate) fn quantile_us(histogram: &[u64; LATENCY_BUCKET_COUNT], percentile: u64) -> Option<u64> {
+pub(crate) fn percentile_us(
+    histogram: &[u64; LATENCY_BUCKET_COUNT],
+    percentile: u64,
+) -> Option<u64> {
     let total: u64 = histogram.iter().sum();
     let rank = (total * percentile).div_ceil(100);
 

@@ -208,7 +208,7 @@ impl LogSearch {
     async fn lines_of(&self, node: NodeId, mut request: LinesRequest) -> NodeLines {
         let failure = match self
             .cluster
-            .diagnose_one(
+            .diagnose_local_or_peer(
                 node,
                 &DiagnosisRequest::Lines(Box::new(request.clone())),
                 self.find_lines(request.clone()),
@@ -338,11 +338,11 @@ impl LogSearch {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
 
-        let search = worker::run_blocking_io(SEARCH_TASK_NAME, move || {
+        let search_task = worker::run_blocking_io(SEARCH_TASK_NAME, move || {
             let _permit = permit;
             search_log(&logs::reader(dir), &request)
         });
-        match search.await {
+        match search_task.await {
             Ok(matches) => DiagnosisResponse::Lines(Box::new(matches)),
             Err(_) => DiagnosisResponse::Unavailable,
         }
@@ -364,12 +364,12 @@ impl LogSearch {
     ) -> Result<Vec<(NodeId, String)>, SetLevelError> {
         logs::check_temporary_level(target, duration_ms)?;
 
-        let scope = match node {
+        let nodes_text = match node {
             Some(node) => format!("machine {node}"),
             None => "all nodes".to_owned(),
         };
         let until = (WallTime::now() + Duration::from_millis(duration_ms)).rfc3339();
-        let description = format!("logs `{target}` at level {level} on {scope} until {until}");
+        let description = format!("logs `{target}` at level {level} on {nodes_text} until {until}");
         match self
             .control
             .record_audit(caller, AuditAction::Inspect, description)
@@ -392,7 +392,7 @@ impl LogSearch {
             async move {
                 match self
                     .cluster
-                    .diagnose_one(node, request, async {
+                    .diagnose_local_or_peer(node, request, async {
                         self.set_local_level(target, level, duration_ms)
                     })
                     .await
@@ -519,12 +519,12 @@ impl LogFollower {
     }
 
     /// Returns the next lines after those already returned, at most one page for each node.
-    pub async fn next_page(&mut self, search: &LogSearch) -> LogPage {
-        let nodes = search.nodes_to_query(self.query.node);
+    pub async fn next_page(&mut self, log_search: &LogSearch) -> LogPage {
+        let nodes = log_search.nodes_to_query(self.query.node);
 
         let requests = nodes.into_iter().map(|node| {
             let after = self.positions.get(&node).copied().unwrap_or(self.start_key);
-            search.lines_of(node, self.query.to_lines_request(Some(after)))
+            log_search.lines_of(node, self.query.to_lines_request(Some(after)))
         });
         let mut responses = join_all(requests).await;
 
@@ -549,7 +549,7 @@ impl LogFollower {
             // corrected. The node's new lines would then sort before the position and be missed. So
             // move the position back to the log's last line.
             let now_ms = WallTime::now().as_millis();
-            let is_future = |key: &LineKey| dates::is_future(key.stamp.ms(), now_ms);
+            let is_future = |key: &LineKey| dates::is_too_far_ahead(key.stamp.ms(), now_ms);
             if let Some(last_key_in_log) = matches
                 .last_line_key
                 .filter(|last_key_in_log| is_future(position) && !is_future(last_key_in_log))
@@ -563,6 +563,6 @@ impl LogFollower {
             matches.stopped_at = None;
         }
 
-        search.merge_page(responses, Direction::Forward, usize::MAX)
+        log_search.merge_page(responses, Direction::Forward, usize::MAX)
     }
 }

@@ -115,7 +115,7 @@ struct RecordQueue {
     is_closing: bool,
 }
 
-struct Inner {
+struct LogsState {
     last_stamp: AtomicU64,
     queue: Mutex<RecordQueue>,
     queue_changed: Condvar,
@@ -176,7 +176,7 @@ impl Ord for CallSite {
 
 /// A handle to the process's logging system. Cheap to clone.
 #[derive(Clone)]
-pub struct Logs(Arc<Inner>);
+pub struct Logs(Arc<LogsState>);
 
 impl LogClock for Logs {
     fn next_timestamp(&self) -> u64 {
@@ -217,8 +217,8 @@ pub fn reader(dir: PathBuf) -> Reader {
 
 /// Returns the header of a log's newest line.
 pub(crate) fn last_line_header(reader: &Reader) -> io::Result<Option<LineHead>> {
-    let last = reader.tail(1)?.pop();
-    Ok(last.and_then(|line| logline::parse_head(&line.bytes)))
+    let last_line = reader.tail(1)?.pop();
+    Ok(last_line.and_then(|line| logline::parse_head(&line.bytes)))
 }
 
 /// Appends a record to a log, without flushing it.
@@ -257,7 +257,10 @@ impl Logs {
     /// Creates the logging system. It receives events only after [`Self::install_subscriber`], and
     /// writes a file only after [`Self::start_writing`].
     pub fn new() -> Self {
-        let style = match (io::stderr().is_terminal(), is_journal(&io::stderr())) {
+        let style = match (
+            io::stderr().is_terminal(),
+            is_systemd_journal(&io::stderr()),
+        ) {
             (true, _) => StderrStyle::Terminal,
             (false, true) => StderrStyle::Journal,
             (false, false) => StderrStyle::Plain,
@@ -268,7 +271,7 @@ impl Logs {
             handle: None,
         };
 
-        Self(Arc::new(Inner {
+        Self(Arc::new(LogsState {
             last_stamp: AtomicU64::new(0),
             queue: Mutex::default(),
             queue_changed: Condvar::new(),
@@ -403,14 +406,14 @@ impl Logs {
         }
 
         let logs = self.clone();
-        let next_sequence =
+        let next_sequence_number =
             last_header.map_or(1, |last_header| last_header.key.sequence_number + 1);
         let run_appender = move || {
             Appender {
                 logs,
                 writer,
                 node,
-                next_sequence,
+                next_sequence_number,
                 supervisor_log_offset: 0,
                 synced_at: time::mono(),
                 has_unsynced_lines: false,
@@ -600,7 +603,7 @@ impl FilterState {
 /// not the journal.
 pub fn journal_env_for_pipe(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     let stat = rustix::fs::fstat(pipe).ok()?;
-    if !is_journal(&std::io::stderr()) {
+    if !is_systemd_journal(&std::io::stderr()) {
         return None;
     }
 
@@ -609,7 +612,7 @@ pub fn journal_env_for_pipe(pipe: &impl AsFd) -> Option<(&'static str, String)> 
 
 /// Returns whether `file` is systemd's journal. The presence of `JOURNAL_STREAM` is not enough,
 /// because a process inherits the variable even if its output is redirected.
-fn is_journal(file: &impl AsFd) -> bool {
+fn is_systemd_journal(file: &impl AsFd) -> bool {
     let matches_variable = |stat: rustix::fs::Stat| {
         std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", stat.st_dev, stat.st_ino))
     };
@@ -661,7 +664,7 @@ struct Appender {
     writer: Writer,
     node: NodeId,
     /// The sequence number of the next line.
-    next_sequence: u64,
+    next_sequence_number: u64,
     /// How many bytes of the supervisor's log have been copied into this log.
     supervisor_log_offset: u64,
     synced_at: std::time::Instant,
@@ -723,14 +726,14 @@ impl Appender {
         for record in batch {
             let line = LogRecord {
                 node: self.node,
-                sequence_number: self.next_sequence,
+                sequence_number: self.next_sequence_number,
                 ..record
             }
             .encode();
             let append_result =
                 indexed_properties(&line).map(|properties| self.writer.append(&properties, &line));
             if matches!(append_result, Some(Ok(_))) {
-                self.next_sequence += 1
+                self.next_sequence_number += 1
             } else {
                 lost_count += 1
             }

@@ -202,12 +202,12 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
 /// Peers detect data loss by remembering the highest position for each ID. With the old ID, the
 /// restart would look like data loss, and the only voter would lose its vote.
 fn assign_new_journal_id(dir: &DataDir) -> std::io::Result<()> {
-    let (journal_metadata, _) = DurabilityFile::open(&dir.subdir("journal"))?;
+    let (durability_file, _) = DurabilityFile::open(&dir.subdir("journal"))?;
     let new_journal_state = JournalState {
         journal_id: rng::nonzero_u64()?,
         unconfirmed_group: None,
     };
-    journal_metadata.update(|stored| stored.raft_journal = new_journal_state)
+    durability_file.update(|stored| stored.raft_journal = new_journal_state)
 }
 
 /// Returns the unreachable voters that a recovery removes, or the reason why this node must not
@@ -469,8 +469,8 @@ async fn probe_all(
     let peer_identity = PeerIdentity {
         cluster: identity.cluster,
         node: identity.node,
-        authority_pem: tls_files.authority,
-        certificate_pem: tls_files.certificate,
+        authority_pem: tls_files.ca_certificates,
+        certificate_pem: tls_files.certificate_chain,
         key_pem: tls_files.key,
     };
 
@@ -548,7 +548,8 @@ async fn probe_peer(
                 }
 
                 let has_lost_vote =
-                    recover::confirms_lost_vote(lanes, node, generation, PROBE_TIMEOUT).await;
+                    recover::confirms_barred_from_voting(lanes, node, generation, PROBE_TIMEOUT)
+                        .await;
                 return if has_lost_vote {
                     PeerResponse::NotVoting(status.last_entry)
                 } else {

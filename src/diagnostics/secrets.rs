@@ -35,13 +35,13 @@ const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 /// Search patterns for all known secrets, in every encoding.
-pub struct Secrets {
+pub struct SecretScanner {
     patterns: Option<AhoCorasick>,
     /// The name of the secret for each pattern in `patterns`.
     names: Vec<String>,
 }
 
-impl Secrets {
+impl SecretScanner {
     /// Collects the secrets in a data directory, in the replicated Raft state and in this machine's
     /// configuration. Blocks on disk I/O.
     pub fn collect_with_config(data_dir: &Path, state: &State, settings: &Settings) -> Self {
@@ -286,7 +286,7 @@ fn encodings_of(secret_bytes: &[u8]) -> Vec<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Secrets, mask_tokens, private_key_bytes};
+    use super::{SecretScanner, mask_tokens, private_key_bytes};
     use ringfort_base::codec;
     use ringfort_proto::control::State;
     use ringfort_proto::secret::Secret;
@@ -296,7 +296,8 @@ mod tests {
     #[test]
     fn secret_is_found_in_every_encoding_and_alignment_without_false_matches() {
         let secret: Vec<u8> = (0..32_u8).map(|n| n.wrapping_mul(37) ^ 0xa5).collect();
-        let secrets = Secrets::new([("the key".to_owned(), secret.clone())].into_iter(), None);
+        let secrets =
+            SecretScanner::new([("the key".to_owned(), secret.clone())].into_iter(), None);
         for shift in 0..3 {
             let text = [&b"abc"[..shift], &secret].concat();
             let hex: String = text.iter().map(|byte| format!("{byte:02X}")).collect();
@@ -337,7 +338,7 @@ mod tests {
             }
             .into(),
         );
-        let secrets = Secrets::collect(tempfile::tempdir().unwrap().path(), &state, &[]);
+        let secrets = SecretScanner::collect(tempfile::tempdir().unwrap().path(), &state, &[]);
         assert_eq!(
             secrets.find(b"?k=dXNlcjpwYXNzd29yZA%3D%3D").as_deref(),
             Some("the secret of a source")
@@ -354,8 +355,8 @@ mod tests {
             )),
             "[masked token] Bearer%20[masked token], `[masked token]`"
         );
-        let harmless = "a token begins with rf_, as rf_example does; perf_of_a_bucket_whose_name_is_as_long_as_a_token_would_be";
-        assert_eq!(mask_tokens(harmless), harmless);
+        let harmless_text = "a token begins with rf_, as rf_example does; perf_of_a_bucket_whose_name_is_as_long_as_a_token_would_be";
+        assert_eq!(mask_tokens(harmless_text), harmless_text);
     }
 
     #[test]

@@ -222,13 +222,13 @@ impl StatusReporter {
     }
 
     fn control_view(&self) -> ControlView {
-        let status = self.control.raft.status();
+        let raft_status = self.control.raft.status();
         ControlView {
-            leader: status.leader,
-            term: status.term,
-            applied_count: status.next_index,
-            generation: status.generation,
-            contact_age_ms: status.contact_age_ms,
+            leader: raft_status.leader,
+            term: raft_status.term,
+            applied_count: raft_status.next_index,
+            generation: raft_status.generation,
+            contact_age_ms: raft_status.contact_age_ms,
         }
     }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::alarms::Alarms;
 use crate::crashes::CrashReports;
 use crate::history::availability::Availability;
-use crate::secrets::Secrets;
+use crate::secrets::SecretScanner;
 use crate::verdict::{self, HealthAssessor};
 use ringfort_admin::update::UpgradeService;
 use ringfort_backup::Backups;
@@ -316,14 +316,16 @@ impl SummaryCollector {
         let state = self.control.state();
         let settings = self.configuration.current();
 
-        let scan =
-            move || match Secrets::collect_with_config(&data_dir, &state, &settings).find(&bytes) {
+        let check_for_secrets =
+            move || match SecretScanner::collect_with_config(&data_dir, &state, &settings)
+                .find(&bytes)
+            {
                 Some(secret_name) => Err(NodeError::Unprocessable(format!(
                     "the summary would contain {secret_name}, so it was not sent"
                 ))),
                 None => Ok(bytes),
             };
-        worker::run_blocking("checking a summary", scan).await
+        worker::run_blocking("checking a summary", check_for_secrets).await
     }
 
     async fn details(&self) -> ClusterDetails {

@@ -37,7 +37,7 @@ use ringfort_observe::crash::Report;
 use ringfort_observe::rescue::{EarlyExitCounter, RestartDecision};
 use ringfort_observe::{crash, rescue as rescue_rules};
 use ringfort_proto::control::update::CRASH_LOOP_PHRASE;
-use ringfort_runtime::program::WORKER_OF_VAR;
+use ringfort_runtime::program::SUPERVISOR_ID_VAR;
 use ringfort_store::slots;
 use ringfort_store::slots::Slots;
 
@@ -52,7 +52,7 @@ use watch::{UncleanExit, WatchedWorker};
 
 /// The environment variable that makes a supervisor die with the process that started it.
 /// `ringfort dev` sets it.
-pub const DIE_WITH_ENV_VAR: &str = "RINGFORT_DIE_WITH";
+pub const PARENT_PID_ENV_VAR: &str = "RINGFORT_DIE_WITH";
 
 /// A rollback's explanation quotes at most this many bytes of the last crash's reason, so that the
 /// explanation fits into an alarm.
@@ -80,7 +80,7 @@ pub async fn run(
         crash_senders: Vec::new(),
         early_exits: EarlyExitCounter::default(),
         last_exit: None,
-        refused_start_report: None,
+        startup_failure_report: None,
     };
 
     let _watchdog = SystemdWatchdog::start_keepalives();
@@ -116,7 +116,7 @@ pub async fn run(
         };
 
         if let Some(code) = exit_code {
-            if let Some(report) = supervisor.refused_start_report.take() {
+            if let Some(report) = supervisor.startup_failure_report.take() {
                 refused_start::deliver_report(data_dir, report).await;
             }
             supervisor.await_crash_senders().await;
@@ -149,15 +149,15 @@ struct Supervisor<'a> {
     /// The crash report of a fatal startup failure: the first worker exited before it locked the
     /// data directory, and is not restarted. The report is sent to peers before the supervisor
     /// exits.
-    refused_start_report: Option<Report>,
+    startup_failure_report: Option<Report>,
 }
 
 impl Supervisor<'_> {
     /// Runs one worker until it exits, and reports an unclean exit.
     async fn run_worker(&mut self) -> io::Result<AfterExit> {
         let mut watched_worker = WatchedWorker::new(self.data_dir);
-        let mut worker =
-            watched_worker.start(|buffer_env_vars| self.spawn_worker(buffer_env_vars))?;
+        let mut worker = watched_worker
+            .start(|crash_buffer_env_vars| self.spawn_worker(crash_buffer_env_vars))?;
         let (status, stop_requested) = self.wait_for_exit(&mut worker, &mut watched_worker).await?;
 
         let exit_code = final_exit_code(status, stop_requested);
@@ -185,12 +185,12 @@ impl Supervisor<'_> {
         let mut command = Command::new(program::executable_path()?);
         command
             .args(self.arguments)
-            .env(WORKER_OF_VAR, std::process::id().to_string())
+            .env(SUPERVISOR_ID_VAR, std::process::id().to_string())
             .kill_on_drop(true);
         Ok(command)
     }
 
-    fn spawn_worker(&self, buffer_env_vars: Vec<(&str, String)>) -> io::Result<Child> {
+    fn spawn_worker(&self, crash_buffer_env_vars: Vec<(&str, String)>) -> io::Result<Child> {
         let mut command = self.child_command()?;
         // Tune the allocator so that an idle node uses little memory
         // (docs/internals/adr/0009-memory.md).
@@ -200,7 +200,7 @@ impl Supervisor<'_> {
                 .iter()
                 .map(|(name, value)| (name, value)),
         );
-        command.envs(buffer_env_vars);
+        command.envs(crash_buffer_env_vars);
         command.spawn()
     }
 
@@ -231,11 +231,10 @@ impl Supervisor<'_> {
     ) {
         // Report a fatal startup failure to peers only for the first worker. After an earlier
         // failure, they already know the cause.
-        let is_first_and_never_locked =
-            self.last_exit.is_none() && !watched_worker.holds_data_dir();
+        let is_first_startup_failure = self.last_exit.is_none() && !watched_worker.holds_data_dir();
         // Do not report `BadData`: the data directory may hold another node's identity, so the
         // report could name the wrong node.
-        let is_refused_start = is_first_and_never_locked
+        let should_report_startup_failure = is_first_startup_failure
             && matches!(after_exit, AfterExit::Exit(code) if *code != Exit::BadData.code());
         let may_store_report = watched_worker.holds_data_dir()
             || matches!(after_exit, AfterExit::Restart(_)) && watched_worker.may_store_report();
@@ -245,8 +244,8 @@ impl Supervisor<'_> {
         };
         report.entered_rescue = matches!(after_exit, AfterExit::Restart(RestartDecision::Rescue))
             && !can_roll_back(self.data_dir);
-        if is_refused_start {
-            self.refused_start_report = Some(report.clone());
+        if should_report_startup_failure {
+            self.startup_failure_report = Some(report.clone());
         }
 
         // While the rescue console runs, the worker is retried periodically. If a retry fails for
@@ -525,7 +524,7 @@ impl Signals {
 
 /// Makes the kernel kill this process when its parent, `parent_pid`, exits. Call this before any
 /// other work. Returns false if the parent has already exited.
-pub fn die_with(parent_pid: u32) -> io::Result<bool> {
+pub fn die_with_parent(parent_pid: u32) -> io::Result<bool> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     let current_parent_pid = rustix::process::getppid()
         .map(Pid::as_raw_nonzero)

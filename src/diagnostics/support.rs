@@ -72,7 +72,7 @@ impl Mailer {
         };
         worker::run_blocking("sending a bundle", upload).await?;
         self.bundles
-            .audit_step(
+            .audit_bundle_step(
                 caller,
                 format!("sends diagnostics bundle {bundle_id} to {destination}"),
             )

@@ -251,7 +251,7 @@ pub struct Timeline {
     /// The hybrid logical clock (HLC) timestamp of the last persistent event.
     last_stamp: AtomicU64,
     /// The number of consecutive entries that were dropped because the queue was full.
-    dropped_entries: AtomicU64,
+    consecutive_drop_count: AtomicU64,
 }
 
 impl Timeline {
@@ -266,7 +266,7 @@ impl Timeline {
             recent_events: Mutex::default(),
             last_seq: watch::Sender::default(),
             last_stamp: AtomicU64::default(),
-            dropped_entries: AtomicU64::default(),
+            consecutive_drop_count: AtomicU64::default(),
         }
     }
 
@@ -337,13 +337,13 @@ impl Timeline {
                     .store(numbered_event.stamp.0, Ordering::Relaxed);
 
                 numbered_event.dropped_entry_count =
-                    self.dropped_entries.swap(0, Ordering::Relaxed);
+                    self.consecutive_drop_count.swap(0, Ordering::Relaxed);
                 if self
                     .queue_sender
-                    .try_send(record_of(node, incarnation, &numbered_event))
+                    .try_send(to_log_record(node, incarnation, &numbered_event))
                     .is_err()
                 {
-                    self.dropped_entries
+                    self.consecutive_drop_count
                         .store(numbered_event.dropped_entry_count + 1, Ordering::Relaxed);
                 }
             }
@@ -441,7 +441,7 @@ impl Timeline {
             .persistent_events()
             .filter(|numbered_event| (since_ms..=until_ms).contains(&numbered_event.stamp.ms()));
         matching
-            .map(|numbered_event| record_of(node, incarnation, numbered_event).encode())
+            .map(|numbered_event| to_log_record(node, incarnation, numbered_event).encode())
             .collect()
     }
 
@@ -558,7 +558,7 @@ impl Timeline {
 }
 
 /// Converts an event to a log record, the format for the disk and the network.
-fn record_of(reporter: NodeId, incarnation: u64, numbered_event: &NumberedEvent) -> LogRecord {
+fn to_log_record(reporter: NodeId, incarnation: u64, numbered_event: &NumberedEvent) -> LogRecord {
     let event = numbered_event.event.clone();
     let text = match numbered_event.dropped_entry_count {
         0 => event.text,

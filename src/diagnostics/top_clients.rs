@@ -17,7 +17,7 @@ use ringfort_runtime::caller::Caller;
 const REQUESTS_PER_SAMPLE: u64 = 16;
 /// Clients are reported only if the last minute had at least this many requests. With fewer, the
 /// percentages would not be significant.
-const REPORTED_REQUESTS_MIN: u64 = 1_000;
+const REQUESTS_FOR_REPORT_MIN: u64 = 1_000;
 const CLIENTS_SHOWN_MAX: usize = 5;
 /// An overload alarm names a client that makes at least this share of the requests.
 const DOMINANT_PERCENT: u64 = 50;
@@ -67,7 +67,7 @@ impl ClientCounter {
             total_requests: sampled_total,
             busiest: top_clients,
         } = samples_by_client.busiest_clients(CLIENTS_SHOWN_MAX, MonotonicTime::now().as_millis());
-        if sampled_total.saturating_mul(REQUESTS_PER_SAMPLE) < REPORTED_REQUESTS_MIN {
+        if sampled_total.saturating_mul(REQUESTS_PER_SAMPLE) < REQUESTS_FOR_REPORT_MIN {
             return Vec::new();
         }
 

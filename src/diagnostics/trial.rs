@@ -315,8 +315,8 @@ impl SettingsTester {
                 probe_vendor(vendor, VendorServer::probe_release_list).await
             }
             "snmp" => {
-                let master = require_setting("snmp_master", settings.snmp_socket.as_ref())?;
-                Ok(snmp::test_snmpd(master).await?)
+                let snmp_socket = require_setting("snmp_master", settings.snmp_socket.as_ref())?;
+                Ok(snmp::test_snmpd(snmp_socket).await?)
             }
             "syslog" => {
                 let server = require_setting("syslog_url", settings.syslog.as_ref())?;

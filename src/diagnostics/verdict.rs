@@ -210,7 +210,7 @@ impl Evidence<'_> {
         let counts_show_problem = self
             .counts_assessment
             .as_ref()
-            .is_some_and(|counts| counts.state > ClusterHealth::Notice);
+            .is_some_and(|assessment| assessment.state > ClusterHealth::Notice);
         if let Some(remark) = remark
             && (counts_show_problem || self.alarms.is_empty())
         {
@@ -363,7 +363,7 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
         && last_minute.failed_share() >= NOTABLE_FAILURE_RATIO_MIN;
     // With little traffic, the failures may be too few for `Notice`. The verdict's text still
     // mentions them.
-    let has_few_failures =
+    let has_minor_failures =
         last_minute.failures > 1.0 && last_minute.failed_share() >= NOTABLE_FAILURE_RATIO_MIN;
     let failure_summary = format!(
         "{:.0} of {:.0} in the last minute ({})",
@@ -400,7 +400,7 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
             ClusterHealth::Notice,
             "Some requests of a client are refused.",
         ),
-        _ if has_few_failures => with_failures(
+        _ if has_minor_failures => with_failures(
             ClusterHealth::Ok,
             &format!("Some requests failed: {failure_summary}."),
         ),

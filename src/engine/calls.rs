@@ -452,13 +452,13 @@ impl Calls {
         // If the current call's deadline has passed, give the timer to the oldest open call. A
         // promise chain that several calls share, such as a lock, can outlive the call that started
         // it.
-        let new_owner = if self.current_call.deadline <= now {
+        let adopting_call = if self.current_call.deadline <= now {
             self.open_calls.values().next()
         } else {
             None
         };
         self.timers
-            .insert(id, Rc::clone(new_owner.unwrap_or(&self.current_call)));
+            .insert(id, Rc::clone(adopting_call.unwrap_or(&self.current_call)));
         Some(id)
     }
 

@@ -107,7 +107,7 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
 fn describe_thrown(value: &Value<'_>) -> ThrownError {
     let message = match get_property(value, "message") {
         Some(message) => to_limited_string(Some(message)),
-        None => describe_value(value),
+        None => fallback_message(value),
     };
     ThrownError {
         class: to_limited_string(get_property(value, "name")),
@@ -120,7 +120,7 @@ fn describe_thrown(value: &Value<'_>) -> ThrownError {
 /// Describes a thrown value that has no `message`, with a bounded amount of work. Describing a huge
 /// value in full could exceed the call's CPU or memory limit, and that error would hide the app's
 /// real failure.
-fn describe_value(value: &Value<'_>) -> String {
+fn fallback_message(value: &Value<'_>) -> String {
     const PROPERTIES_MAX: usize = 8;
 
     let object = match value.as_object() {

@@ -114,16 +114,16 @@ fn write_to_node(source: *const c_void, length: usize) -> bool {
 
 #[cfg(target_arch = "x86_64")]
 fn registers(context: &libc::mcontext_t) -> [u64; 4] {
-    let read = |index: c_int| {
+    let read_register = |index: c_int| {
         context
             .gregs
             .get(index.cast_unsigned() as usize)
             .map_or(0, |register| register.cast_unsigned())
     };
     [
-        read(libc::REG_RIP),
-        read(libc::REG_RSP),
-        read(libc::REG_RBP),
+        read_register(libc::REG_RIP),
+        read_register(libc::REG_RSP),
+        read_register(libc::REG_RBP),
         0,
     ]
 }

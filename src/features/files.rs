@@ -151,7 +151,7 @@ fn decode_row(body: &Blob) -> Result<FileMetadata, NodeError> {
         .map_err(|error| corrupt_error(format!("no row of a file: {error}")))
 }
 
-pub fn refusal_to_error(refusal: EditError) -> NodeError {
+pub fn convert_edit_error(refusal: EditError) -> NodeError {
     match refusal {
         EditError::ConditionFailed => apply::Refusal::ConditionFailed.into(),
         EditError::TooManyUploads => Reason::Full.because(refusal.to_string()).into(),
@@ -380,7 +380,7 @@ impl Files {
             let old_row = decode_stored_row(stored_value.as_ref())?;
             let new_row = old_row
                 .with_edit(edit, self.cluster.earliest_time_ms())
-                .map_err(refusal_to_error)?;
+                .map_err(convert_edit_error)?;
 
             // Skip the write of a no-op edit, unless the edit has an id. The id must be stored, so
             // that a retry is recognised.

@@ -76,7 +76,11 @@ struct VerifiedToken {
 pub enum AdmissionError {
     InvalidToken(TokenError),
     Blocked,
-    RateLimited { rate: u32, wait_s: u64 },
+    /// The device has exceeded its limit of `rate` requests per second.
+    RateLimited {
+        rate: u32,
+        wait_s: u64,
+    },
 }
 
 /// Whether a bearer token is a device's JWT. No other kind of Ringfort token contains a dot.

@@ -130,7 +130,7 @@ impl Queue {
 /// whole queue if it has no group or comes from the deployed app.
 pub fn check_access(
     caller: &Caller,
-    need: Need,
+    required_permission: Need,
     queue_name: &str,
     group: Option<&str>,
 ) -> Result<(), NodeError> {
@@ -143,8 +143,8 @@ pub fn check_access(
         ),
     };
 
-    caller.check(need)?;
-    if caller.may_access(need, queue_name, target) {
+    caller.check(required_permission)?;
+    if caller.may_access(required_permission, queue_name, target) {
         Ok(())
     } else {
         Err(caller.outside_areas_error(reason))

@@ -262,20 +262,20 @@ impl Registers {
         session: &ProgramSession,
     ) -> Result<TakeOutcome, NodeError> {
         let started_at = MonotonicTime::now();
-        let session_id = session.to_string();
+        let session_key = session.to_string();
         if !caller.may(Need::Data) {
-            Box::pin(self.programs.check_session_is_known(session, &session_id)).await?;
+            Box::pin(self.programs.check_session_is_known(session, &session_key)).await?;
         }
 
         loop {
             let mut loaded = self.read_row(register_name, id).await?;
             self.programs
-                .enrol(session, &session_id, loaded.key.bucket())
+                .enrol(session, &session_key, loaded.key.bucket())
                 .await?;
 
             let holder = loaded.row.holder(loaded.fence_floor);
             if let Some(etag) = loaded.etag.clone()
-                && holder == Some(session_id.as_str())
+                && holder == Some(session_key.as_str())
             {
                 // The session already holds the lock. But it may have sent a release that timed out
                 // and is still in flight. `read_settled` first commits or aborts every pending

@@ -4,9 +4,12 @@
 //!
 //! - `push` and `pull` deliver entries.
 //! - `tracker` saves the delivery progress and frees log space.
-//! - `copy` logs the values that a bucket held before the sink existed.
+//! - `copy` backfills the change log with the values that a bucket held before the sink existed.
 //! - `balance` counts each hour's changes by delivery outcome.
 //! - `orders` applies operator commands, such as resend.
+//! - `replaced` logs a delete for each key that disappears when a bucket is restored in place.
+//! - `saved` saves sinks and their undelivered changes in a backup, and restores them.
+//! - `verdict` parses a receiver's response, which may refuse individual events.
 
 mod balance;
 mod copy;
@@ -77,7 +80,7 @@ pub struct SinkService {
     outcome_metrics: Arc<OutcomeCounters>,
     cluster: Arc<Cluster>,
     kv: Keys,
-    app: Arc<dyn AppJobRunner>,
+    app_job_runner: Arc<dyn AppJobRunner>,
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
     settings: watch::Receiver<Arc<Settings>>,
@@ -108,7 +111,7 @@ pub enum SinkAction {
     Pause,
     Resume,
     /// Sends all current values of the sink's buckets again.
-    Copy,
+    StartFullCopy,
     Remove {
         accept_loss: bool,
     },
@@ -170,14 +173,14 @@ pub fn check_not_internal(name: &str) -> Result<(), NodeError> {
 }
 
 impl SinkService {
-    pub fn new(runtime: &Runtime, kv: Keys, app: Arc<dyn AppJobRunner>) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys, job_runner: Arc<dyn AppJobRunner>) -> Self {
         Self {
             control: runtime.control.clone(),
             outcome_metrics: runtime.request_outcomes.clone(),
             cluster: runtime.cluster.clone(),
             outboxes: Arc::new(outboxes::OutboxScanner::new(runtime, kv.clone())),
             kv,
-            app,
+            app_job_runner: job_runner,
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
             settings: runtime.configuration.watch(),
@@ -282,7 +285,7 @@ impl SinkService {
                 name,
                 paused: action == SinkAction::Pause,
             },
-            SinkAction::Copy => SinkCommand::StartFullCopy { name },
+            SinkAction::StartFullCopy => SinkCommand::StartFullCopy { name },
             SinkAction::Remove { .. } => SinkCommand::Remove { name },
         };
         self.control
@@ -295,7 +298,7 @@ impl SinkService {
     /// bucket's data can then be removed without any sink missing a change.
     pub async fn check_outboxes_empty(&self, bucket: &str) -> Result<(), NodeError> {
         if self.control.state().change_log_id(bucket).is_none()
-            || self.count_outboxes(bucket).await? == 0
+            || self.count_undrained_outboxes(bucket).await? == 0
         {
             return Ok(());
         }
@@ -309,7 +312,7 @@ impl SinkService {
     /// Counts the keys with a non-empty outbox. In a strongly consistent bucket, each key has an
     /// outbox, which holds its new versions until they are in the change log. An outbox is normally
     /// emptied within a moment, so this function waits and recounts if the count is not zero.
-    async fn count_outboxes(&self, bucket: &str) -> Result<u64, NodeError> {
+    async fn count_undrained_outboxes(&self, bucket: &str) -> Result<u64, NodeError> {
         let mut count = 0;
         for pause_ms in [0, 100, 1000] {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
@@ -331,7 +334,7 @@ impl SinkService {
     ) -> Result<(), NodeError> {
         // Count the outboxes before the logs. In the opposite order, both counts could miss a
         // version that moves from an outbox to a log.
-        let mut undelivered_count = self.count_outboxes(&bucket_feed.bucket).await?;
+        let mut undelivered_count = self.count_undrained_outboxes(&bucket_feed.bucket).await?;
         for (node, response) in self
             .request_all(SinkRequest::CountOutstanding {
                 feed: bucket_feed.id,

@@ -50,6 +50,7 @@ pub struct SiteService {
     sinks: Arc<SinkService>,
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
+    /// The node's admission limits.
     permits: Arc<Permits>,
     settings: watch::Receiver<Arc<Settings>>,
     stopping: ShutdownSignal,

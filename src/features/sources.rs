@@ -35,6 +35,7 @@ pub mod view;
 
 pub struct Sources {
     control: Arc<Control>,
+    /// Counts the imported rows by their result.
     outcome_metrics: Arc<OutcomeCounters>,
     cluster: Arc<Cluster>,
     imports: Imports,

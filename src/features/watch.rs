@@ -1,7 +1,7 @@
 //! The watch service notifies clients of changed keys. A client either opens a stream of changes,
 //! or sends a long poll that waits for one key to change. Each watched bucket has a polling task
 //! (module `driver`), which requests changes from the bucket's replicas. [`ringfort_proto::watch`]
-//! explains the guarantees.
+//! explains the guarantees. The module `relay` lets other subsystems publish events to the clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ struct WatchedBucket {
 #[derive(Default)]
 struct Clients {
     /// The clients that stream changes, and the recent events for them.
-    audience: WatchEventBuffer<Arc<event::KeyChange>, watch::Sender<()>>,
+    stream_subscribers: WatchEventBuffer<Arc<event::KeyChange>, watch::Sender<()>>,
     /// One channel for each key that long polls are waiting for. It carries the value that the
     /// polling task last read.
     waiters: BTreeMap<Vec<u8>, watch::Sender<Option<Arc<Object>>>>,
@@ -82,7 +82,7 @@ impl Clients {
 
     fn publish(&mut self, key: &[u8], change: event::KeyChange, now_ms: u64) {
         let memory_bytes = change.approx_memory_bytes();
-        self.audience
+        self.stream_subscribers
             .publish(key, Arc::new(change), memory_bytes, now_ms, |signal| {
                 signal.send_replace(())
             });
@@ -156,8 +156,8 @@ impl Watches {
         let mut buckets = self.watched_buckets.lock();
         let now = MonotonicTime::now();
         let mut clients = watched.clients.lock();
-        clients.audience.tick(now.as_millis());
-        let is_idle = clients.audience.is_empty()
+        clients.stream_subscribers.tick(now.as_millis());
+        let is_idle = clients.stream_subscribers.is_empty()
             && clients.waiters.is_empty()
             && now
                 >= clients.last_wait_ended_at
@@ -196,7 +196,8 @@ impl Subsystem for Watches {
         let client_count_series = |(name, bucket): (&String, &Bucket)| {
             let watched = self.watched_buckets.lock().get(&bucket.id)?.clone();
             let clients = watched.clients.lock();
-            let client_count = clients.audience.client_count() + clients.long_poll_count();
+            let client_count =
+                clients.stream_subscribers.client_count() + clients.long_poll_count();
             Some((
                 Series::new(
                     "watchers",
@@ -212,7 +213,7 @@ impl Subsystem for Watches {
         self.control
             .state()
             .visible_buckets()
-            .filter(|(_, it)| it.definition.kind != Kind::Queue)
+            .filter(|(_, bucket)| bucket.definition.kind != Kind::Queue)
             .filter_map(client_count_series)
             .collect()
     }
@@ -235,7 +236,7 @@ impl Subsystem for Watches {
             gauge(
                 "ringfort_watchers",
                 "Open streams of changes.",
-                sum_over_buckets(|clients| clients.audience.client_count()),
+                sum_over_buckets(|clients| clients.stream_subscribers.client_count()),
             ),
             gauge(
                 "ringfort_long_polls",

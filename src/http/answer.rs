@@ -34,16 +34,16 @@ pub struct ResponseBody {
     /// Records the client's reading progress.
     open_request: OpenRequest,
     _memory_permit: Option<OwnedSemaphorePermit>,
-    _share_charge: Option<ResponseCharge>,
+    _response_charge: Option<ResponseCharge>,
 }
 
 /// Reserves memory for a response and wraps its body. If no memory becomes available in time,
-/// replaces the response with an error. `is_read` is true for a read-only method, such as `GET`.
+/// replaces the response with an error. `is_read_only` is true for a method such as `GET`.
 pub async fn wrap_response(
     connections: &ConnectionTable,
     open_request: OpenRequest,
     version: Version,
-    is_read: bool,
+    is_read_only: bool,
     response: Response<Body>,
 ) -> Response<ResponseBody> {
     let max_chunk_bytes = if version == Version::HTTP_2 {
@@ -64,15 +64,16 @@ pub async fn wrap_response(
 
     let mut response = response;
     let mut memory_permit = None;
-    let mut share_charge = None;
+    let mut response_charge = None;
     if body_bytes > SMALL_BODY_BYTES_MAX
         && response.extensions().get::<SharedBodyMarker>().is_none()
     {
-        share_charge = response.extensions_mut().remove::<ResponseCharge>();
+        response_charge = response.extensions_mut().remove::<ResponseCharge>();
         memory_permit = Box::pin(connections.reserve_response_memory(body_bytes)).await;
         if memory_permit.is_none() {
-            let is_read = is_read && response.extensions().get::<MayHaveWritten>().is_none();
-            response = out_of_memory_problem(is_read).into_response();
+            let is_read_only =
+                is_read_only && response.extensions().get::<MayHaveWritten>().is_none();
+            response = out_of_memory_problem(is_read_only).into_response();
         }
     }
 
@@ -82,12 +83,12 @@ pub async fn wrap_response(
         max_chunk_bytes,
         open_request,
         _memory_permit: memory_permit,
-        _share_charge: share_charge,
+        _response_charge: response_charge,
     })
 }
 
-fn out_of_memory_problem(is_read: bool) -> Problem {
-    if is_read {
+fn out_of_memory_problem(is_read_only: bool) -> Problem {
+    if is_read_only {
         return NodeError::Busy.into();
     }
 

@@ -18,7 +18,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::problem::{BUSY, Problem};
+use crate::problem::{BUSY_CODE, Problem};
 use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_runtime::admission::Permit;
@@ -266,7 +266,7 @@ pub fn forward_to_channel(
                 // After its last chunk, a body acquires one of the node's request slots, and fails
                 // with `BUSY` if none is free. Treat that as the end of the body: the consumer is a
                 // long-running job with its own permit, and needs no slot.
-                Err(problem) if problem.code == BUSY => return,
+                Err(problem) if problem.code == BUSY_CODE => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };
 

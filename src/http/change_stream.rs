@@ -134,14 +134,14 @@ fn open_stream(
         (Some(event_stream), Some(retry_ms)),
         |(event_stream, retry_ms)| async move {
             let mut event_stream = event_stream?;
-            let (mut chunk, has_more) = event_stream.next_chunk().await;
+            let (mut chunk, has_more_chunks) = event_stream.next_chunk().await;
             if let Some(retry_ms) = retry_ms {
                 chunk.insert_str(0, &format!("retry: {retry_ms}\n\n"));
             }
 
             Some((
                 Ok::<Bytes, Infallible>(event_stream.charge_to_quota(chunk)),
-                (has_more.then_some(event_stream), None),
+                (has_more_chunks.then_some(event_stream), None),
             ))
         },
     );

@@ -233,17 +233,17 @@ impl ConnectionTable {
                 .flat_map(|(source, source_connections)| {
                     source_connections.iter().map(|entry| (*source, entry))
                 });
-        let mut evictable: Vec<_> = all_connections
+        let mut evictable_connections: Vec<_> = all_connections
             .filter_map(|(source, (id, connection))| {
                 Some((connection.evictable_since(now)?, source, *id))
             })
             .collect();
 
         let eviction_count = self.0.total_limit / EVICTION_BATCH_DIVISOR + 1;
-        if evictable.len() > eviction_count {
-            evictable.select_nth_unstable(eviction_count);
+        if evictable_connections.len() > eviction_count {
+            evictable_connections.select_nth_unstable(eviction_count);
         }
-        for (_, source, id) in evictable.into_iter().take(eviction_count) {
+        for (_, source, id) in evictable_connections.into_iter().take(eviction_count) {
             if let Some(connection) = open_connections
                 .by_source
                 .get_mut(&source)
@@ -262,16 +262,17 @@ impl ConnectionTable {
     /// Reserves memory for a response. If too little is free, evicts the longest-stalled
     /// connections. Returns `None` if the memory does not become free in time, or if
     /// `RESPONSES_WAITING_MAX` responses are already waiting.
-    pub async fn reserve_response_memory(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let bytes = u32::try_from(bytes.min(RESPONSE_BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
-        if let Ok(memory) = Arc::clone(&self.0.response_memory).try_acquire_many_owned(bytes) {
+    pub async fn reserve_response_memory(&self, size_bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let size_bytes =
+            u32::try_from(size_bytes.min(RESPONSE_BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
+        if let Ok(memory) = Arc::clone(&self.0.response_memory).try_acquire_many_owned(size_bytes) {
             return Some(memory);
         }
 
         let _waiter_permit = self.0.waiting_response_permits.try_acquire().ok()?;
         for _attempt in 0..4 {
             self.evict_stalled();
-            let memory = Arc::clone(&self.0.response_memory).acquire_many_owned(bytes);
+            let memory = Arc::clone(&self.0.response_memory).acquire_many_owned(size_bytes);
             match timeout(RESPONSE_STALL_TIMEOUT / 2, memory).await {
                 Ok(memory) => return memory.ok(),
                 Err(_elapsed) => {}
@@ -287,12 +288,12 @@ impl ConnectionTable {
             .by_source
             .values()
             .flat_map(BTreeMap::values);
-        let mut stalled: Vec<_> = all_connections
+        let mut stalled_connections: Vec<_> = all_connections
             .filter_map(|connection| Some((connection.stalled_since(now)?, connection)))
             .collect();
-        stalled.sort_unstable_by_key(|(since, _)| *since);
+        stalled_connections.sort_unstable_by_key(|(since, _)| *since);
 
-        for (_, connection) in stalled.into_iter().take(STALLED_EVICTION_BATCH) {
+        for (_, connection) in stalled_connections.into_iter().take(STALLED_EVICTION_BATCH) {
             connection.evict();
             self.record_outcome(
                 "stalled connections",

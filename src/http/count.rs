@@ -240,12 +240,12 @@ impl<'r> RequestTracker<'r> {
     pub(super) fn record_sender(&mut self, request: &Request) {
         let caller = request.extensions().get::<Caller>();
         let peer_ip = peer::socket_ip(request);
-        let is_device_route = is_value_route(self.entry.route.required_rights);
-        if is_device_route && let Some(caller) = caller {
+        let serves_values = is_value_route(self.entry.route.required_rights);
+        if serves_values && let Some(caller) = caller {
             self.node.client_counter.record_request(caller);
         }
 
-        let is_api_client = is_device_route
+        let is_api_client = serves_values
             || request.headers().contains_key(header::AUTHORIZATION)
             || (self.entry.activity.is_some() && peer_ip.is_none());
         if is_api_client {
@@ -553,6 +553,6 @@ fn sample_key(node: &Node, summary: &RequestSummary, outcome: &Outcome<'_>) {
     {
         node.request_outcomes
             .extremes
-            .record_key((bucket, key.as_bytes().to_vec()));
+            .record_sampled_key((bucket, key.as_bytes().to_vec()));
     }
 }

@@ -67,11 +67,11 @@ impl ControlFrameLimiter {
         let Some(header_part) = rest.get_mut(..consumed_bytes) else {
             return consumed_bytes;
         };
-        if let Some(target) = self
+        if let Some(header_slot) = self
             .header
             .get_mut(self.header_len..self.header_len + consumed_bytes)
         {
-            target.copy_from_slice(header_part);
+            header_slot.copy_from_slice(header_part);
         }
         self.header_len += consumed_bytes;
         if self.header_len < HEADER_BYTES {

@@ -273,14 +273,14 @@ async fn admit(
 
         let is_range_request =
             route.method == "GET" && request.headers().contains_key(header::RANGE);
-        let permit = if is_range_request {
+        let wait_permit = if is_range_request {
             acquire_wait_permit(node, request)
         } else {
             None
         };
         Box::pin(tokio::time::sleep(RATE_LIMIT_DELAY)).await;
         *deliberate_wait += RATE_LIMIT_DELAY;
-        if *deliberate_wait >= RANGE_WAIT_MAX || permit.is_none() {
+        if *deliberate_wait >= RANGE_WAIT_MAX || wait_permit.is_none() {
             return Err(problem);
         }
     };
@@ -556,14 +556,17 @@ fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
 /// must be a form or a JSON document.
 pub(super) fn check_origin(request: &Request, is_https: bool) -> Result<(), Problem> {
     let has_body = !request.body().is_end_stream();
-    let cross_origin = |detail| Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
+    let refuse_cross_origin =
+        |detail| Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
     if !origin::is_same_origin(request.headers(), request.uri(), is_https) {
-        return cross_origin(
+        return refuse_cross_origin(
             "this was not sent by a page of this node; nothing was changed; programs use a token instead",
         );
     }
     if !origin::has_allowed_body_type(request.headers(), has_body) {
-        return cross_origin("a browser must send a form or a JSON document; nothing was changed");
+        return refuse_cross_origin(
+            "a browser must send a form or a JSON document; nothing was changed",
+        );
     }
     Ok(())
 }

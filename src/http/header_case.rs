@@ -18,7 +18,7 @@ const CAPITALIZED_NAMES: [&str; 6] = [
     "Location",
 ];
 
-pub(super) fn spelling_of(name: &str) -> &str {
+pub(super) fn with_header_case(name: &str) -> &str {
     CAPITALIZED_NAMES
         .into_iter()
         .find(|capitalized| capitalized.eq_ignore_ascii_case(name))
@@ -26,7 +26,7 @@ pub(super) fn spelling_of(name: &str) -> &str {
 }
 
 /// Returns the response extension that makes hyper spell header names as in `CAPITALIZED_NAMES`.
-pub(super) async fn spelling_extension() -> &'static Extensions {
+pub(super) async fn header_case_extension() -> &'static Extensions {
     static EXTENSION: OnceCell<Extensions> = OnceCell::const_new();
     EXTENSION
         .get_or_init(|| Box::pin(async { parse_sample().await.unwrap_or_default() }))

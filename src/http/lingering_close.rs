@@ -50,7 +50,7 @@ pub struct LingeringStream<S> {
     /// The deadline for the current request head. hyper's own header timeout is unsuitable: it
     /// includes the idle time before a head, and it starts only once hyper knows the protocol.
     head_deadline: Option<Pin<Box<Sleep>>>,
-    stop: watch::Receiver<bool>,
+    node_stop_signal: watch::Receiver<bool>,
     /// The unsent part of the response to a malformed request.
     error_response: Bytes,
     is_closed_for_writing: bool,
@@ -67,7 +67,11 @@ pub struct LingeringStream<S> {
 }
 
 impl<S> LingeringStream<S> {
-    pub fn new(stream: S, connection: Arc<OpenConnection>, stop: watch::Receiver<bool>) -> Self {
+    pub fn new(
+        stream: S,
+        connection: Arc<OpenConnection>,
+        node_stop_signal: watch::Receiver<bool>,
+    ) -> Self {
         let head_deadline = Some(start_head_timer());
         Self {
             stream,
@@ -77,7 +81,7 @@ impl<S> LingeringStream<S> {
             frame_limiter: ControlFrameLimiter::default(),
             connection,
             head_deadline,
-            stop,
+            node_stop_signal,
             error_response: Bytes::new(),
             is_closed_for_writing: false,
             linger_deadline: None,
@@ -300,7 +304,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringStream<S> {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
             this.is_closed_for_writing = true;
         }
-        if *this.stop.borrow() {
+        if *this.node_stop_signal.borrow() {
             return Poll::Ready(Ok(()));
         }
 

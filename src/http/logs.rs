@@ -11,7 +11,8 @@ use ringfort_proto::diagnostics::search::{Level, LineKey, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::typed_time::{ACCEPTED_FORMS_WITH_RELATIVE, Period};
 
-pub const PARAMETERS: [&str; 9] = [
+/// The query parameters that select log lines. [`parse_filter`] also reads `limit`.
+pub const SEARCH_PARAMETERS: [&str; 9] = [
     "node", "level", "target", "text", "regex", "since", "until", "after", "before",
 ];
 

@@ -54,9 +54,9 @@ fn preferred_wait_s(headers: &HeaderMap) -> Option<u64> {
     let header_values = headers
         .get_all("prefer")
         .into_iter()
-        .filter_map(|list| list.to_str().ok());
+        .filter_map(|header_value| header_value.to_str().ok());
     let mut preferences = header_values
-        .flat_map(|list| list.split(','))
+        .flat_map(|header_value| header_value.split(','))
         .filter_map(|preference| preference.split(';').next()?.split_once('='));
     let (_, seconds) = preferences.find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?;
     seconds.trim().trim_matches('"').parse().ok()

@@ -28,10 +28,10 @@ use ringfort_runtime::share_owner::ShareOwner;
 pub(crate) const RESCUE_MODE_CODE: &str = "rescue";
 /// The error code for an exception in the deployed JavaScript app, thrown by a method of one of its
 /// objects.
-pub const METHOD_FAILED: &str = "method_failed";
+pub const METHOD_FAILED_CODE: &str = "method_failed";
 
 /// The error code for [`NodeError::Busy`], and for an exhausted quota that applies per node.
-pub const BUSY: &str = "busy";
+pub const BUSY_CODE: &str = "busy";
 
 /// An error response, before it is rendered as a problem document.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -212,7 +212,7 @@ impl IntoResponse for Problem {
 
         // Redact the app's error message before logging, because it may contain a device's data.
         // The response body already has the full message.
-        if self.code == METHOD_FAILED {
+        if self.code == METHOD_FAILED_CODE {
             "a method of the app failed".clone_into(&mut self.detail);
         }
         // A node in rescue mode refuses every device request. Do not log those refusals, because
@@ -260,7 +260,7 @@ fn from_object_error(error: &ObjectError, detail: String) -> Problem {
 
     match error {
         ObjectError::Refused(MethodThrew(_)) => {
-            new_problem(StatusCode::INTERNAL_SERVER_ERROR, METHOD_FAILED)
+            new_problem(StatusCode::INTERNAL_SERVER_ERROR, METHOD_FAILED_CODE)
         }
         ObjectError::Refused(NewerFormat(_) | Unreadable) => {
             new_problem(StatusCode::CONFLICT, "object_unreadable")
@@ -344,7 +344,7 @@ impl Problem {
             | NodeError::ShareUsedUp {
                 owner: ShareOwner::Token(_) | ShareOwner::AllVisitors,
                 ..
-            } => unavailable(BUSY).with_retry_after(1),
+            } => unavailable(BUSY_CODE).with_retry_after(1),
             NodeError::ShareUsedUp { .. } => quota_exceeded("share_used_up", detail, 1),
             NodeError::WriteQuotaUsedUp { wait_s, .. } => {
                 quota_exceeded("volume_used_up", detail, wait_s)

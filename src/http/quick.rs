@@ -179,10 +179,10 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (parts, mut body) = response.into_parts();
-    let length = body.size_hint().exact();
-    let small_body_length = length
-        .and_then(|length| usize::try_from(length).ok())
-        .filter(|length| *length <= SMALL_BODY_BYTES_MAX);
+    let body_length = body.size_hint().exact();
+    let small_body_length = body_length
+        .and_then(|body_length| usize::try_from(body_length).ok())
+        .filter(|body_length| *body_length <= SMALL_BODY_BYTES_MAX);
     let mut buffer = Vec::with_capacity(RESPONSE_HEAD_CAPACITY + small_body_length.unwrap_or(0));
 
     let mut append = |text: &[u8]| buffer.extend_from_slice(text);
@@ -198,7 +198,7 @@ where
     );
     append(b"\r\n");
     for (name, value) in &parts.headers {
-        append(header_case::spelling_of(name.as_str()).as_bytes());
+        append(header_case::with_header_case(name.as_str()).as_bytes());
         append(b": ");
         append(value.as_bytes());
         append(b"\r\n");
@@ -211,10 +211,10 @@ where
     // Do not add a second `Content-Length`, because strict clients reject duplicates. Responses
     // from axum's router already have one.
     let needs_framing = has_body && !parts.headers.contains_key(header::CONTENT_LENGTH);
-    match length {
-        Some(length) if needs_framing => {
+    match body_length {
+        Some(body_length) if needs_framing => {
             append(b"Content-Length: ");
-            append(length.to_string().as_bytes());
+            append(body_length.to_string().as_bytes());
             append(b"\r\n");
         }
         None if needs_framing => append(b"Transfer-Encoding: chunked\r\n"),
@@ -228,7 +228,7 @@ where
         .is_some_and(|value| value == "close");
     drop(parts);
 
-    if length.is_none() {
+    if body_length.is_none() {
         stream.write_all(&buffer).await?;
         drop(buffer);
         return Box::pin(write_streamed(stream, body, needs_framing, input))

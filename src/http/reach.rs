@@ -45,11 +45,11 @@ pub enum AccessedData {
 /// prefixes. A URL with an invalid bucket or key gets a 400 or 414.
 pub fn check_data_limits(
     caller: &Caller,
-    need: Need,
+    required_rights: Need,
     accessed_data: AccessedData,
     uri: &Uri,
 ) -> Result<(), Problem> {
-    if !caller.is_limited() {
+    if !caller.has_restricted_access() {
         return Ok(());
     }
 
@@ -57,7 +57,7 @@ pub fn check_data_limits(
     let may_access_resource = |resource_prefix: &str| {
         extract_bucket().map(|name| {
             caller.may_access(
-                need,
+                required_rights,
                 &format!("{resource_prefix}{name}"),
                 AccessTarget::Prefix(b""),
             )
@@ -79,26 +79,34 @@ pub fn check_data_limits(
         AccessedData::Key => {
             let (bucket, key) = path::any_bucket_and_key(uri.path())?;
             (
-                caller.may_access(need, &bucket, AccessTarget::Key(key.as_bytes())),
+                caller.may_access(required_rights, &bucket, AccessTarget::Key(key.as_bytes())),
                 "this key is outside",
             )
         }
         AccessedData::RegisterId => {
             let (bucket, id) = path::register_bucket_and_id(uri.path())?;
             (
-                caller.may_access(need, &bucket, AccessTarget::Key(id.as_bytes())),
+                caller.may_access(required_rights, &bucket, AccessTarget::Key(id.as_bytes())),
                 "this id is outside",
             )
         }
         AccessedData::KeysUnderPrefix => {
             let prefix = query::parameter_bytes(uri, "prefix")?.unwrap_or_default();
             (
-                caller.may_access(need, &extract_bucket()?, AccessTarget::Prefix(&prefix)),
+                caller.may_access(
+                    required_rights,
+                    &extract_bucket()?,
+                    AccessTarget::Prefix(&prefix),
+                ),
                 "ask for keys within that: `--prefix`, in the API `?prefix=`",
             )
         }
         AccessedData::Bucket => (
-            caller.may_access(need, &extract_bucket()?, AccessTarget::Prefix(b"")),
+            caller.may_access(
+                required_rights,
+                &extract_bucket()?,
+                AccessTarget::Prefix(b""),
+            ),
             "this needs the whole bucket",
         ),
         AccessedData::BucketDefinition => (
@@ -133,7 +141,7 @@ pub fn check_data_limits(
 pub(super) fn check_raw_access_in_path(
     node: &Node,
     caller: &Caller,
-    need: Need,
+    required_rights: Need,
     accessed_data: AccessedData,
     uri: &Uri,
 ) -> Result<(), Problem> {
@@ -144,7 +152,12 @@ pub(super) fn check_raw_access_in_path(
     if !accesses_values || caller.may(Need::Data) {
         return Ok(());
     }
-    check_raw_access(node, caller, need, &path::RESOURCE_PARAM.extract(uri)?)
+    check_raw_access(
+        node,
+        caller,
+        required_rights,
+        &path::RESOURCE_PARAM.extract(uri)?,
+    )
 }
 
 /// Requires additional rights for key-value ("raw") requests to a bucket that holds the deployed
@@ -153,7 +166,7 @@ pub(super) fn check_raw_access_in_path(
 pub fn check_raw_access(
     node: &Node,
     caller: &Caller,
-    need: Need,
+    required_rights: Need,
     bucket_name: &str,
 ) -> Result<(), Problem> {
     let state = node.control.state();
@@ -174,7 +187,7 @@ pub fn check_raw_access(
         is_declared || (has_index(ALARMS_INDEX) && has_index(due::FIELD))
     };
 
-    let explanation = match (need, bucket.definition.kind) {
+    let explanation = match (required_rights, bucket.definition.kind) {
         (Need::WriteValues, Kind::Strong) if !caller.may(Need::Data) && holds_objects() => {
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
@@ -182,7 +195,9 @@ pub fn check_raw_access(
         // clients' method calls. A limited token is exempt: it can reach this bucket only if it was
         // explicitly granted access to it.
         (Need::ReadValues, Kind::Strong)
-            if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() =>
+            if !caller.may(Need::ReadData)
+                && !caller.has_restricted_access()
+                && holds_objects() =>
         {
             "this bucket holds the app's objects; read them with a token that names the bucket, or with the scope data:read"
         }

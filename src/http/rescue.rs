@@ -38,7 +38,7 @@ type RouteWithRenderer = (&'static Route<Rescue>, RescueRefusalRenderer);
 #[derive(Clone)]
 struct RescueMiddleware {
     rescue: Rescue,
-    entries: Arc<[RouteWithRenderer]>,
+    route_renderers: Arc<[RouteWithRenderer]>,
     /// Renders the error page that a browser gets for an unknown route.
     render_unknown_route: RescueRefusalRenderer,
 }
@@ -46,7 +46,7 @@ struct RescueMiddleware {
 /// Joins the route sets into one router behind the access middleware. The last set renders the
 /// error page for unknown routes.
 pub fn assemble_routes(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
-    let entries = sets
+    let route_renderers = sets
         .iter()
         .flat_map(|set| set.routes.iter().map(|route| (route, set.render_refusal)));
     let render_unknown_route = sets
@@ -56,7 +56,7 @@ pub fn assemble_routes(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
         });
     let rescue_middleware = RescueMiddleware {
         rescue: rescue.clone(),
-        entries: entries.collect(),
+        route_renderers: route_renderers.collect(),
         render_unknown_route,
     };
 
@@ -108,7 +108,11 @@ async fn handle_request(
     let is_match = |(route, _): &&RouteWithRenderer| {
         route.method == method && Some(route.path) == matched_path.as_deref()
     };
-    let Some((route, render_refusal)) = rescue_middleware.entries.iter().find(is_match).copied()
+    let Some((route, render_refusal)) = rescue_middleware
+        .route_renderers
+        .iter()
+        .find(is_match)
+        .copied()
     else {
         return refuse_unserved(&rescue_middleware, &request);
     };
@@ -135,9 +139,9 @@ async fn handle_request(
 
 /// Authenticates the caller and checks its rights. The caller is attached to the request even if it
 /// lacks the rights, because the error page uses it.
-fn admit(rescue: &Rescue, request: &mut Request, need: Need) -> Result<(), Problem> {
-    let caller = authenticate(rescue, request, need)?;
-    let is_allowed = caller.may(need);
+fn admit(rescue: &Rescue, request: &mut Request, required_rights: Need) -> Result<(), Problem> {
+    let caller = authenticate(rescue, request, required_rights)?;
+    let is_allowed = caller.may(required_rights);
     request.extensions_mut().insert(caller);
     if is_allowed {
         return Ok(());
@@ -147,7 +151,11 @@ fn admit(rescue: &Rescue, request: &mut Request, need: Need) -> Result<(), Probl
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
-fn authenticate(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Problem> {
+fn authenticate(
+    rescue: &Rescue,
+    request: &Request,
+    required_rights: Need,
+) -> Result<Caller, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
     if peer == Some(Peer::ControlSocket) {
         return Ok(Caller::local());
@@ -158,7 +166,7 @@ fn authenticate(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller
     if !request.method().is_safe() {
         gate::check_origin(request, is_https)?;
     }
-    if need == Need::Nothing {
+    if required_rights == Need::Nothing {
         return Ok(Caller::anonymous(peer_ip));
     }
 

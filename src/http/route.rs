@@ -60,52 +60,52 @@ const DIRECT_PREFIXES: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER_P
 impl<S: Clone + Send + Sync> Route<S> {
     pub fn get<T>(
         path: &'static str,
-        need: Need,
+        required_rights: Need,
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
         let handler = routing::get(ErasedHandler::new(handler));
-        Self::new("GET", path, need, summary, handler)
+        Self::new("GET", path, required_rights, summary, handler)
     }
 
     pub fn post<T>(
         path: &'static str,
-        need: Need,
+        required_rights: Need,
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
         let handler = routing::post(ErasedHandler::new(handler));
-        Self::new("POST", path, need, summary, handler)
+        Self::new("POST", path, required_rights, summary, handler)
     }
 
     pub fn put<T>(
         path: &'static str,
-        need: Need,
+        required_rights: Need,
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
         let handler = routing::put(ErasedHandler::new(handler));
-        Self::new("PUT", path, need, summary, handler)
+        Self::new("PUT", path, required_rights, summary, handler)
     }
 
     pub fn patch<T>(
         path: &'static str,
-        need: Need,
+        required_rights: Need,
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
         let handler = routing::patch(ErasedHandler::new(handler));
-        Self::new("PATCH", path, need, summary, handler)
+        Self::new("PATCH", path, required_rights, summary, handler)
     }
 
     pub fn delete<T>(
         path: &'static str,
-        need: Need,
+        required_rights: Need,
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
         let handler = routing::delete(ErasedHandler::new(handler));
-        Self::new("DELETE", path, need, summary, handler)
+        Self::new("DELETE", path, required_rights, summary, handler)
     }
 
     fn new(
@@ -356,8 +356,8 @@ impl RouteTable {
 /// the path names no queue.
 fn queue_action(path: &str) -> Option<&str> {
     let rest = path.strip_prefix("/v1/queue/")?;
-    let (name, action) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    (!name.is_empty()).then_some(action)
+    let (queue_name, action) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    (!queue_name.is_empty()).then_some(action)
 }
 
 /// Returns the matching prefix from [`DIRECT_PREFIXES`], if the path has the form
@@ -372,6 +372,9 @@ fn direct_prefix(path: &str) -> Option<&'static str> {
 }
 
 /// Whether a route with these required rights reads or writes values.
-pub(super) fn is_value_route(need: Need) -> bool {
-    matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues)
+pub(super) fn is_value_route(required_rights: Need) -> bool {
+    matches!(
+        required_rights,
+        Need::ReadValues | Need::WriteValues | Need::AnyValues
+    )
 }

@@ -528,7 +528,7 @@ impl Server {
         mut stop: watch::Receiver<bool>,
     ) {
         // This response extension sets the letter case of header names.
-        let header_spellings = crate::header_case::spelling_extension().await;
+        let header_case_map = crate::header_case::header_case_extension().await;
         let cork = Cork::default();
         let stream = CorkedStream {
             stream,
@@ -567,7 +567,7 @@ impl Server {
                     {
                         cork.hold_until_yield();
                     }
-                    response.extensions_mut().extend(header_spellings.clone());
+                    response.extensions_mut().extend(header_case_map.clone());
                     response
                 })
         });

@@ -155,10 +155,11 @@ async fn call_handler(
     request: &mut Request,
 ) -> Result<Response, Problem> {
     let node = &access_middleware.node;
-    let entry = access_middleware
+    let route_entry = access_middleware
         .route_table
         .find(request.method(), path::APP_PREFIX);
-    let Some((entry, handler)) = entry.and_then(|entry| Some((entry, entry.route.direct_handler?)))
+    let Some((route_entry, handler)) =
+        route_entry.and_then(|route_entry| Some((route_entry, route_entry.route.direct_handler?)))
     else {
         return Ok(cors::preflight_response(node, request, HANDLER_METHODS)
             .unwrap_or_else(|| wrong_method_response(HANDLER_METHODS)));
@@ -191,7 +192,7 @@ async fn call_handler(
     let needs_error_page =
         is_shown_in_browser(request) && !request.headers().contains_key(header::AUTHORIZATION);
     let mut response = access_middleware
-        .handle_without_router(entry, std::mem::take(request), handler)
+        .handle_without_router(route_entry, std::mem::take(request), handler)
         .await;
 
     if needs_error_page

@@ -81,7 +81,7 @@ impl Hub {
     pub async fn summary(&self) -> Summary {
         Summary {
             check_in: Some(self.check_in_details()),
-            ..self.summaries.collect().await
+            ..self.summary_collector.collect().await
         }
     }
 
@@ -202,7 +202,7 @@ impl Hub {
         // The hub gets an early check-in if a trigger has changed, or if the last summary reported
         // a failing cluster. The release list is read early only when the cluster becomes ready to
         // install updates.
-        let installs_now = triggers.details.is_ready_to_install;
+        let is_ready_to_install = triggers.details.is_ready_to_install;
         let (initial_delay_ms, has_changed) =
             match (&settings.hub.client, &settings.release_server) {
                 (Some(_), _) => (
@@ -212,7 +212,7 @@ impl Hub {
                 ),
                 (None, Some(_)) => (
                     loop_state.startup_delay_ms,
-                    installs_now
+                    is_ready_to_install
                         && loop_state.last_reported_triggers.as_ref().is_none_or(
                             |reported_triggers| !reported_triggers.details.is_ready_to_install,
                         ),
@@ -228,7 +228,7 @@ impl Hub {
             .server_schedule
             .is_due(intervals, has_changed, elapsed_ms())
         {
-            if settings.hub.client.is_none() && !installs_now {
+            if settings.hub.client.is_none() && !is_ready_to_install {
                 loop_state.last_reported_triggers = None;
             }
             return;
@@ -248,7 +248,7 @@ impl Hub {
             // An offer counts as approved for installation only if this check-in reported the
             // cluster as ready and did not list the offer as skipped. Other offers are only shown
             // in the console.
-            offers.retain(|offer| installs_now && !skipped_offers.contains(&offer.id));
+            offers.retain(|offer| is_ready_to_install && !skipped_offers.contains(&offer.id));
             self.spawn_automatic_actions(offers);
         }
     }
@@ -307,13 +307,13 @@ impl Hub {
     async fn encode_summary(&self, details: CheckInDetails) -> Result<Vec<u8>, NodeError> {
         let summary = Summary {
             check_in: Some(details),
-            ..self.summaries.collect().await
+            ..self.summary_collector.collect().await
         };
         self.has_reported_failing.store(
             summary.health == verdict::ClusterHealth::Failing,
             Ordering::Relaxed,
         );
-        self.summaries.encode(&summary).await
+        self.summary_collector.encode(&summary).await
     }
 
     async fn mail_summary(&self, settings: &Settings) -> Result<(), CheckInError> {
@@ -395,7 +395,7 @@ impl Hub {
                 mark_private(&reason)
             );
             self.bundles
-                .audit_step(&Caller::local_named("the vendor's hub"), audit_text)
+                .audit_bundle_step(&Caller::local_named("the vendor's hub"), audit_text)
                 .await;
 
             let next_step = match (settings.hub.bundle_consent, &settings.support.key) {
@@ -462,7 +462,7 @@ impl Worker<Option<CheckInLoopState>> for Hub {
                 return Wake::SettingsChange;
             }
         }
-        let current_loop = loop_state.get_or_insert_with(|| CheckInLoopState {
+        let current_state = loop_state.get_or_insert_with(|| CheckInLoopState {
             settings,
             started_at: time::mono(),
             server_schedule: Schedule::new(0),
@@ -475,10 +475,10 @@ impl Worker<Option<CheckInLoopState>> for Hub {
 
         self.commit_buffered_changes().await;
         if self.is_responsible_machine()
-            && has_same_destinations(&current_loop.settings, &self.configuration.current())
+            && has_same_destinations(&current_state.settings, &self.configuration.current())
         {
-            let started_at = current_loop.started_at;
-            Box::pin(self.check_in_if_due(current_loop, started_at)).await;
+            let started_at = current_state.started_at;
+            Box::pin(self.check_in_if_due(current_state, started_at)).await;
         } else {
             *loop_state = None;
         }

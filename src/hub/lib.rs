@@ -44,7 +44,7 @@ pub struct Hub {
     pub ledger: Arc<VendorLedger>,
     alarms: Arc<Alarms>,
     /// Collects the health summaries that check-ins send.
-    summaries: Arc<SummaryCollector>,
+    summary_collector: Arc<SummaryCollector>,
     bundles: Arc<Bundles>,
     mailer: Arc<Mailer>,
     updates: Arc<UpgradeService>,
@@ -89,7 +89,7 @@ impl Hub {
             disk: runtime.disk.clone(),
             ledger,
             alarms,
-            summaries,
+            summary_collector: summaries,
             bundles,
             mailer,
             updates,

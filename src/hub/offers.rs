@@ -523,12 +523,19 @@ impl Hub {
         }
     }
 
-    fn record_refusal(&self, offer: &Offer, reason: String, needs_admin_at_revision: Option<u64>) {
+    /// Records why an offer was not installed. If the offer needs an admin's approval,
+    /// `revision_awaiting_approval` is the app revision against which it was reviewed.
+    fn record_refusal(
+        &self,
+        offer: &Offer,
+        reason: String,
+        revision_awaiting_approval: Option<u64>,
+    ) {
         let refusal = OfferRefusal {
             offer: offer.clone(),
             refused_at_ms: WallTime::now().as_millis(),
             reason,
-            needs_admin_at_revision,
+            needs_admin_at_revision: revision_awaiting_approval,
         };
         self.ledger.update_last_check_in(|last_check_in| {
             last_check_in

@@ -169,7 +169,7 @@ impl Hub {
         };
         if let Err(error) = worker::run_blocking("sending a bundle", upload).await {
             self.bundles
-                .audit_step(
+                .audit_bundle_step(
                     caller,
                     format!("tries to send {upload_description}; the hub has not confirmed it"),
                 )
@@ -178,7 +178,7 @@ impl Hub {
         }
 
         self.bundles
-            .audit_step(caller, format!("sends {upload_description}"))
+            .audit_bundle_step(caller, format!("sends {upload_description}"))
             .await;
         self.ledger
             .apply(HubCommand::Decide {
@@ -200,7 +200,7 @@ impl Hub {
             })
             .await;
         self.bundles
-            .audit_step(
+            .audit_bundle_step(
                 caller,
                 format!("declines to send a diagnostics bundle (request {request_id})"),
             )

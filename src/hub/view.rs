@@ -103,6 +103,7 @@ impl HubView {
         self.offers.iter().find(|offer| offer.id.kind == kind)
     }
 
+    /// Whether the site contacts a hub or reads the release list.
     pub fn is_used(&self) -> bool {
         self.address.is_some() || self.uses_release_list
     }

@@ -30,8 +30,8 @@ pub struct WriteRequest {
     /// The number of acknowledgements that the client requires (`?w=`), already validated.
     pub required_acks: Option<u8>,
     pub deadline: MonotonicTime,
-    /// Whether the same operation may be submitted again, as an imported row or a forwarded write
-    /// may. If false, the write may omit its deduplication record.
+    /// Whether the same operation may be submitted again, for example by an import or by a
+    /// forwarding node. If false, the write may omit its deduplication record.
     pub(crate) may_be_retried: bool,
     /// Whether another node forwarded the write. That node may have sent the same write to a second
     /// owner.

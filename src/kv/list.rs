@@ -217,7 +217,7 @@ impl Keys {
         let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
         Self::visit_walk(
             Walk::new(self, bucket, range, RowDetail::Whole, batch_len, permit)
-                .settling_every_row(),
+                .with_pending_writes_resolved(),
             visit,
         )
         .await
@@ -283,7 +283,7 @@ impl Keys {
     ) -> Result<ResultPage, NodeError> {
         let bucket = self.bucket_id(bucket).await?;
         range.narrow_prefix(&bounds);
-        let end = range.apply_bounds(bounds);
+        let exclusive_end = range.apply_bounds(bounds);
 
         let mut page = ResultPage::new(limit, with_values);
         let detail = if with_values {
@@ -300,7 +300,7 @@ impl Keys {
         };
 
         page.resume_after = self
-            .walk_page(bucket, (range, end), (detail, limit), add_to_page)
+            .walk_page(bucket, (range, exclusive_end), (detail, limit), add_to_page)
             .await?;
         Ok(page)
     }

@@ -51,9 +51,10 @@ fn changes_strong_fields(
     if let Some(((strong_path, _), (merged_path, _))) =
         strong_edits.first().zip(merged_edits.first())
     {
-        let [strong, merged] = [strong_path, merged_path].map(|path| patch::named(path));
+        let [strong_field, merged_field] =
+            [strong_path, merged_path].map(|path| patch::named(path));
         return Err(NodeError::BadPatch(format!(
-            "{strong} is strong and {merged} is not, so they cannot change together; send two requests"
+            "{strong_field} is strong and {merged_field} is not, so they cannot change together; send two requests"
         )));
     }
 

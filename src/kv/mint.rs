@@ -334,11 +334,11 @@ impl Keys {
             key.partition(),
             &version.to_logged_change(key, update),
         );
-        let (pending, ()) = self.0.store.update(&log_entry.key, |_, _| {
+        let (pending_commit, ()) = self.0.store.update(&log_entry.key, |_, _| {
             Decision::Store(Arc::clone(&log_entry.object), ())
         })?;
         version.log_entry = Some(Box::new(log_entry));
-        Ok(pending)
+        Ok(pending_commit)
     }
 
     /// Builds the object of a restored key, for the caller to merge into the key's replicas. The
@@ -391,7 +391,7 @@ impl Keys {
                 0
             },
             highest_purged_stamp: highest_purged_timestamp,
-            dedup_clock: op_expiry_clock(),
+            dedup_clock: current_dedup_clock(),
             add_note_policy: if update.kind == Kind::Map {
                 self.add_note_policy(view, key)
             } else {
@@ -454,7 +454,7 @@ impl Keys {
 
 /// Returns the clock for expiring the stored operation ids that deduplicate retries. It holds the
 /// current monotonic time, and whether this process has just started.
-pub fn op_expiry_clock() -> DedupClock {
+pub fn current_dedup_clock() -> DedupClock {
     let now = MonotonicTime::now();
     DedupClock {
         now_ms: now.as_millis(),
@@ -464,9 +464,9 @@ pub fn op_expiry_clock() -> DedupClock {
 
 /// For a retried `update`, returns a copy of the stored object and the earlier attempt's dot.
 fn earlier_write(stored_object: &Object, update: &Update) -> Option<(Arc<Object>, Dot)> {
-    let earlier_op = stored_object
+    let dedup_record = stored_object
         .dedup_records
         .iter()
-        .find(|op| op.op_id == update.op_id)?;
-    Some((Arc::new(stored_object.clone()), earlier_op.dot))
+        .find(|record| record.op_id == update.op_id)?;
+    Some((Arc::new(stored_object.clone()), dedup_record.dot))
 }

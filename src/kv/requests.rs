@@ -478,8 +478,12 @@ impl Keys {
         required_owner: Option<NodeId>,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         if self.is_strong(key) {
-            let value =
-                Box::pin(self.0.strong.read_including(key, required_owner.as_slice())).await?;
+            let value = Box::pin(
+                self.0
+                    .strong
+                    .read_including_owners(key, required_owner.as_slice()),
+            )
+            .await?;
             return Ok(value.map(|value| Arc::new(cell::value_to_object(value))));
         }
 
@@ -896,20 +900,20 @@ fn owners_of(view: &View, bucket: &Bucket, key: &IndexKey) -> Vec<NodeId> {
 /// the bucket's configured size and its replica count, and enough owners must exist.
 fn check_requested_quorum(
     field: &'static str,
-    requested: Option<u8>,
-    configured: u8,
+    requested_size: Option<u8>,
+    configured_size: u8,
     replica_count: u8,
     owner_count: usize,
 ) -> Result<(), NodeError> {
-    let Some(requested) = requested else {
+    let Some(requested_size) = requested_size else {
         return Ok(());
     };
 
-    if requested < configured || requested > replica_count {
+    if requested_size < configured_size || requested_size > replica_count {
         return Err(NodeError::OutOfRange {
             field,
             reason: format!(
-                "{requested} is not within {configured} to {replica_count}; it may only raise the bucket's number"
+                "{requested_size} is not within {configured_size} to {replica_count}; it may only raise the bucket's number"
             ),
         });
     }
@@ -917,9 +921,9 @@ fn check_requested_quorum(
     // A small cluster may have fewer owners than `replica_count`. Only the configured quorum size
     // is then reduced to a majority of the owners. A larger requested size is used as given, so it
     // may be impossible to meet.
-    if requested > configured && usize::from(requested) > owner_count {
+    if requested_size > configured_size && usize::from(requested_size) > owner_count {
         return Err(NodeError::QuorumTooLarge {
-            wanted: requested,
+            wanted: requested_size,
             owners: u8::try_from(owner_count).unwrap_or(u8::MAX),
         });
     }

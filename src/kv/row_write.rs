@@ -15,7 +15,7 @@ use crate::coordinator::WriteRequest;
 use crate::coordinator::absorb::ForeignObject;
 use crate::coordinator::write::PendingWrite;
 use crate::mint::{MintOutcome, MintRule};
-use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
+use ringfort_base::limits::{IMPORT_IN_FLIGHT_BYTES_MAX, OPERATION_BUDGET};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
@@ -33,7 +33,7 @@ use ringfort_store::partition::PendingCommit;
 const ROW_OVERHEAD_BYTES: usize = 1024;
 /// The overhead of a row that is written by its own async task, in place of `ROW_OVERHEAD_BYTES`.
 /// It limits an import to 512 such rows in flight, which leaves capacity for client requests.
-const TASK_ROW_OVERHEAD_BYTES: usize = IMPORT_BYTES_IN_FLIGHT / 512;
+const TASK_ROW_OVERHEAD_BYTES: usize = IMPORT_IN_FLIGHT_BYTES_MAX / 512;
 
 /// The delay between two attempts to write a row.
 const ROW_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -159,7 +159,7 @@ impl RowWrite {
 
         // Cap the counted size, so that several very large rows can be in flight and share a disk
         // sync.
-        value_bytes.min(IMPORT_BYTES_IN_FLIGHT / 8) + overhead_bytes
+        value_bytes.min(IMPORT_IN_FLIGHT_BYTES_MAX / 8) + overhead_bytes
     }
 
     /// Blocks until the first attempt of a `Batched` row ends, and starts a retry after a transient

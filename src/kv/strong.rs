@@ -166,7 +166,7 @@ impl Strong {
 
     /// Returns the chosen value of a key. The read is linearizable.
     pub async fn read(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
-        self.read_including(key, &[]).await
+        self.read_including_owners(key, &[]).await
     }
 
     /// Like [`Self::read`], but also completes or aborts every earlier proposal, so that none can
@@ -227,7 +227,7 @@ impl Strong {
 
     /// Like [`Self::read`], but also decides the outcome of any proposal that one of
     /// `required_owners` has accepted.
-    pub(crate) async fn read_including(
+    pub(crate) async fn read_including_owners(
         self: &Arc<Self>,
         key: &IndexKey,
         required_owners: &[NodeId],
@@ -504,6 +504,7 @@ impl Strong {
         Err(error)
     }
 
+    /// The error to report for a request whose proposal found no majority.
     fn failure_reason(&self, key: &IndexKey) -> NodeError {
         let Some((quorums, _)) = quorums_and_epoch(&self.control.view(), key) else {
             return NodeError::BucketGone;
@@ -667,7 +668,7 @@ impl Strong {
     fn can_reach_quorums(&self, quorums: &PaxosQuorums, excluded_owners: &[NodeId]) -> bool {
         // An owner that this node cannot connect to counts as unreachable, even if its messages
         // still arrive. A firewall, for example, may block only one direction.
-        let is_down = |node| {
+        let cannot_connect = |node| {
             node != self.cluster.identity.node
                 && self
                     .cluster
@@ -677,7 +678,7 @@ impl Strong {
 
         let mut owners = quorums.owners();
         owners.retain(|owner| {
-            self.is_reachable(*owner) && !is_down(*owner) && !excluded_owners.contains(owner)
+            self.is_reachable(*owner) && !cannot_connect(*owner) && !excluded_owners.contains(owner)
         });
         quorums.can_read(&owners)
     }

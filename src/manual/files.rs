@@ -18,7 +18,7 @@ struct Guides;
 #[derive(Embed)]
 #[folder = "../../docs/operation/"]
 #[prefix = "docs/operation/"]
-struct Operation;
+struct OperationDocs;
 
 #[derive(Embed)]
 #[folder = "../../docs/reference/"]
@@ -147,7 +147,7 @@ pub fn pages() -> impl Iterator<Item = (Cow<'static, str>, String)> {
         .iter()
         .map(|(file_path, _)| Cow::Borrowed(*file_path));
     let file_paths = Guides::iter()
-        .chain(Operation::iter())
+        .chain(OperationDocs::iter())
         .chain(Reference::iter())
         .chain(Internals::iter())
         .chain(other_paths);
@@ -166,9 +166,14 @@ fn read_markdown(file_path: &str) -> Option<Cow<'static, [u8]>> {
     }
     // Skip files that are not Markdown, such as a text editor's backups.
     file_path.strip_suffix(".md")?;
-    [Guides::get, Operation::get, Reference::get, Internals::get]
-        .iter()
-        .find_map(|get_file| Some(get_file(file_path)?.data))
+    [
+        Guides::get,
+        OperationDocs::get,
+        Reference::get,
+        Internals::get,
+    ]
+    .iter()
+    .find_map(|get_file| Some(get_file(file_path)?.data))
 }
 
 /// Returns the source code of the example at `address`.

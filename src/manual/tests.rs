@@ -262,19 +262,16 @@ fn every_query_word_must_match_the_start_of_a_word() {
 
 #[test]
 fn the_search_escapes_the_query_and_the_excerpts() {
-    let injection_results = page_html(HOME, "\"><script>alert(1)</script>");
+    let injection_html = page_html(HOME, "\"><script>alert(1)</script>");
+    assert!(!injection_html.contains("<script"), "{injection_html}");
     assert!(
-        !injection_results.contains("<script"),
-        "{injection_results}"
+        injection_html.contains("No section has all"),
+        "{injection_html}"
     );
+    let matching_html = page_html(HOME, "ringfort ca ca.pem");
     assert!(
-        injection_results.contains("No section has all"),
-        "{injection_results}"
-    );
-    let matching_results = page_html(HOME, "ringfort ca ca.pem");
-    assert!(
-        matching_results.contains("<mark>ca</mark> &#62; <mark>ca.pem</mark>"),
-        "{matching_results}"
+        matching_html.contains("<mark>ca</mark> &#62; <mark>ca.pem</mark>"),
+        "{matching_html}"
     );
 }
 

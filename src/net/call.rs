@@ -263,22 +263,22 @@ impl Endpoint {
         !is_link_local(address) || self.host.parse::<IpAddr>().is_ok()
     }
 
-    /// Connects, and verifies an HTTPS server against the certificate authorities in `authorities`.
+    /// Connects, and verifies an HTTPS server against the certificate authorities in `root_store`.
     /// After an error the server has received no request.
     pub async fn connect(
         &self,
-        authorities: Arc<RootCertStore>,
+        root_store: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
-        self.connect_with_tls_name(&self.host, authorities).await
+        self.connect_with_tls_name(&self.host, root_store).await
     }
 
     /// Like [`Self::connect`], but the server's certificate must be valid for `server_name`.
     pub async fn connect_with_tls_name(
         &self,
         server_name: &str,
-        authorities: Arc<RootCertStore>,
+        root_store: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
-        self.wrap_in_tls(self.connect_tcp().await?, server_name, authorities)
+        self.wrap_in_tls(self.connect_tcp().await?, server_name, root_store)
             .await
     }
 
@@ -288,26 +288,26 @@ impl Endpoint {
         &self,
         mut stream: Box<dyn Stream>,
         proxy: &Proxy,
-        authorities: Arc<RootCertStore>,
+        root_store: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
         tunnel::open(&mut stream, proxy, &self.address())
             .await
             .map_err(|error| self.proxy_error(proxy, error))?;
-        self.wrap_in_tls(stream, &self.host, authorities).await
+        self.wrap_in_tls(stream, &self.host, root_store).await
     }
 
     async fn wrap_in_tls(
         &self,
         stream: impl Stream + 'static,
         server_name: &str,
-        authorities: Arc<RootCertStore>,
+        root_store: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
         if !self.is_tls {
             return Ok(Box::new(stream));
         }
 
         let provider = crate::tls::provider();
-        let verifier = pinned::verifier(authorities, provider.signature_verification_algorithms);
+        let verifier = pinned::verifier(root_store, provider.signature_verification_algorithms);
         let config = ClientConfig::builder_with_provider(provider);
         let config = config
             .with_safe_default_protocol_versions()

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_fib_trie_and_if_inet6() {
+    fn parsing_proc_files_yields_only_addresses_that_peers_can_use() {
         let fib_trie = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 0.0.0.0\n        /0 universe UNICAST\n     +-- 10.0.0.0/24 2 0 2\n        |-- 10.0.0.0\n           /24 link UNICAST\n        |-- 10.0.0.5\n           /32 host LOCAL\n        |-- 10.0.0.255\n           /32 link BROADCAST\n        |-- 127.0.0.1\n           /32 host LOCAL\n        |-- 169.254.1.1\n           /32 host LOCAL\n";
         assert_eq!(
             parse_ipv4(fib_trie)

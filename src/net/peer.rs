@@ -534,7 +534,7 @@ impl Shared {
 
     /// Returns the peer `node`, and first adds it as a non-member if it is unknown. A non-member
     /// may use only the control lane. `None` if `add_peer` fails.
-    fn add_non_member(self: &Arc<Self>, node: NodeId) -> Option<Arc<Peer>> {
+    fn get_or_add_non_member(self: &Arc<Self>, node: NodeId) -> Option<Arc<Peer>> {
         let mut peers = self.peers.write();
         match peers.get(&node) {
             Some(peer) => Some(Arc::clone(peer)),
@@ -606,9 +606,9 @@ impl Shared {
 
     /// Waits until the peer is forgotten or the transport stops.
     async fn wait_until_peer_closed(&self, peer: &Peer) {
-        let mut is_forgotten = peer.is_forgotten.subscribe();
+        let mut forgotten_receiver = peer.is_forgotten.subscribe();
         tokio::select! {
-            _ = is_forgotten.wait_for(|is_forgotten| *is_forgotten) => {}
+            _ = forgotten_receiver.wait_for(|is_forgotten| *is_forgotten) => {}
             () = self.tasks.wait_for_stop() => {}
         }
     }
@@ -620,7 +620,7 @@ impl Shared {
 
     fn count_unsent(&self, error: NotSent) {
         if error == NotSent::QueueFull {
-            self.counters.add(TransportEvent::QueueFull);
+            self.counters.add(TransportEvent::SendQueueFull);
         }
     }
 

@@ -107,8 +107,8 @@ mod tests {
     #[test]
     fn names_and_aliases_are_resolved_from_the_hosts_file() {
         let mut hosts = Hosts::default();
-        let file = "192.0.2.2 box2.example box2 # the second\n2001:db8::3 Box3\n192.0.2.4 box4\n2001:db8::4 box4\n";
-        hosts.read_hosts_conf(file.as_bytes()).unwrap();
+        let hosts_text = "192.0.2.2 box2.example box2 # the second\n2001:db8::3 Box3\n192.0.2.4 box4\n2001:db8::4 box4\n";
+        hosts.read_hosts_conf(hosts_text.as_bytes()).unwrap();
         let addresses_of = |name: &str| {
             lookup_in_hosts(&hosts, name)
                 .iter()

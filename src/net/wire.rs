@@ -117,7 +117,7 @@ impl FrameKind {
         Self::ALL.into_iter().find(|kind| kind.code() == code)
     }
 
-    fn has_id(self) -> bool {
+    fn has_request_id(self) -> bool {
         matches!(self, Self::Request | Self::Response | Self::NoResponse)
     }
 
@@ -128,7 +128,7 @@ impl FrameKind {
 
     /// The number of bytes before the body.
     fn header_len(self) -> usize {
-        if self.has_id() {
+        if self.has_request_id() {
             LONG_HEADER_BYTES
         } else {
             SHORT_HEADER_BYTES

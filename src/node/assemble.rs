@@ -515,7 +515,7 @@ pub(crate) fn assemble(
             timeline.clone(),
             alarms.clone(),
         )),
-        shared_state_report: Arc::new(SharedStateReporter::new(
+        shared_state_reporter: Arc::new(SharedStateReporter::new(
             runtime,
             repair.clone(),
             timeline.clone(),

@@ -78,8 +78,8 @@ fn refusal_for(request: &Request) -> Response {
 /// The response of a node that is still opening its data. The refusal shows the sender that the
 /// request had no effect.
 fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
-    let request = RequestFrame::decode(HistoryMark::split(bytes).1);
-    let response = match request {
+    let decode_result = RequestFrame::decode(HistoryMark::split(bytes).1);
+    let response = match decode_result {
         Ok(frame) => refusal_for(&frame.request),
         Err(_) => Response::Refused(RefusalReason::Unavailable),
     };

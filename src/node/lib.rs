@@ -232,7 +232,7 @@ pub struct NodeSubsystems {
     pub activity_collector: Arc<ActivityCollector>,
     pub status_reporter: Arc<StatusReporter>,
     /// Describes each component of the cluster's replicated state for operators.
-    pub shared_state_report: Arc<SharedStateReporter>,
+    pub shared_state_reporter: Arc<SharedStateReporter>,
     /// Creates diagnostic bundles for support.
     pub bundles: Arc<Bundles>,
     pub mailer: Arc<Mailer>,

@@ -46,7 +46,7 @@ pub struct OlderPeerError {
 /// the cluster.
 pub async fn raise_format_level(node: &Node) -> Result<(), OlderPeerError> {
     // Whether each member is up, and since when.
-    let mut peer_states = BTreeMap::<NodeId, (bool, Instant)>::new();
+    let mut up_state_by_peer = BTreeMap::<NodeId, (bool, Instant)>::new();
     let mut next_warning_at = time::mono() + FIRST_WARNING_DELAY;
 
     while migrate::is_pending(&node.control.state()) {
@@ -54,15 +54,15 @@ pub async fn raise_format_level(node: &Node) -> Result<(), OlderPeerError> {
 
         for peer in node.control.state().members.keys() {
             let is_up = node.cluster.is_up(*peer);
-            if peer_states
+            if up_state_by_peer
                 .get(peer)
                 .is_none_or(|(was_up, _)| *was_up != is_up)
             {
-                peer_states.insert(*peer, (is_up, time::mono()));
+                up_state_by_peer.insert(*peer, (is_up, time::mono()));
             }
         }
 
-        let liveness_of = |peer| match peer_states
+        let liveness_of = |peer| match up_state_by_peer
             .get(&peer)
             .filter(|(_, changed_at)| changed_at.elapsed() >= LIVENESS_SETTLE_TIME)
         {

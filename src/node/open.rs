@@ -87,7 +87,7 @@ pub async fn open(
     let identity_dir = data_dir.subdir("identity");
     // Rule out a copied directory before anything uses its identity. In particular, after
     // `record_stage` the supervisor process reports crashes to the peers under that identity.
-    let other_nodes = check_not_copied(&options, &data_dir, &identity_dir).await?;
+    let responding_nodes = check_not_copied(&options, &data_dir, &identity_dir).await?;
     flight::record_stage(Stage::HoldsDataDir);
 
     let ResolvedIdentity {
@@ -132,7 +132,7 @@ pub async fn open(
     };
 
     require_peer_listener(&options, &transport, &raft.state())?;
-    copies::refuse_outdated_copy(identity.node, &other_nodes, &raft.state())?;
+    copies::refuse_outdated_copy(identity.node, &responding_nodes, &raft.state())?;
 
     inbox.set_raft_group(raft.clone());
     connect_to_peers(&transport, known_peers, &raft.state(), identity.node);
@@ -538,8 +538,8 @@ fn start_transport(
     };
 
     let PeerCredentials {
-        authority: authority_pem,
-        certificate: certificate_pem,
+        ca_certificates: authority_pem,
+        certificate_chain: certificate_pem,
         key: key_pem,
     } = peer::read(identity_dir, identity)?;
     let peer_identity = PeerIdentity {

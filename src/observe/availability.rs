@@ -189,7 +189,7 @@ mod tests {
 
     /// Builds a record from one character per second: `u` if the cluster is up, `d` if it is down,
     /// and a space if the machine is off.
-    fn record(timeline: &str) -> AvailabilityRecord {
+    fn record_from_timeline(timeline: &str) -> AvailabilityRecord {
         let mut record = AvailabilityRecord::default();
         let mut state_since_last_check = StateSinceLastCheck::Stopped;
         for (second, letter) in (0..).zip(timeline.chars()) {
@@ -213,7 +213,7 @@ mod tests {
         let summary = Summary::from_records(
             &timelines
                 .iter()
-                .map(|timeline| record(timeline))
+                .map(|timeline| record_from_timeline(timeline))
                 .collect::<Vec<_>>(),
             60_000,
         );
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn the_measurement_begins_when_the_cluster_first_serves() {
-        let summary = Summary::from_records(&[record("dduuuudduuu")], 10_500);
+        let summary = Summary::from_records(&[record_from_timeline("dduuuudduuu")], 10_500);
         assert_eq!(
             (
                 summary.from_ms,
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn an_old_outage_leaves_the_window_and_a_clock_jump_is_not_an_outage() {
-        let mut record = record("uudduu");
+        let mut record = record_from_timeline("uudduu");
         record.observe(WINDOW_MS + 3000, StateSinceLastCheck::Running, None);
         assert_eq!(
             Summary::from_records(&[record.clone()], WINDOW_MS + 3000).down_ms(),
@@ -283,10 +283,13 @@ mod tests {
     #[test]
     fn a_record_matches_its_golden_json() {
         let golden = r#"{"spans":[{"from_ms":0,"to_ms":1000},{"from_ms":1000,"to_ms":2000,"cause":"too few"}]}"#;
-        assert_eq!(serde_json::to_string(&record("udd")).unwrap(), golden);
+        assert_eq!(
+            serde_json::to_string(&record_from_timeline("udd")).unwrap(),
+            golden
+        );
         assert_eq!(
             serde_json::from_str::<AvailabilityRecord>(golden).unwrap(),
-            record("udd")
+            record_from_timeline("udd")
         );
     }
 }

@@ -9,7 +9,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::flight::{WorkInProgress, truncate_text};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CRASH_BACKTRACE_BYTES, CRASH_LIST_ENTRIES_MAX, CRASH_REPORT_BYTES_MAX,
+    CRASH_BACKTRACE_BYTES_MAX, CRASH_LIST_ENTRIES_MAX, CRASH_REPORT_BYTES_MAX,
 };
 use ringfort_base::{checksum, codec, module_name, schema};
 use ringfort_proto::diagnostics::dates;
@@ -137,7 +137,7 @@ impl CrashId {
     pub fn sort_key(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
-            !dates::is_future(self.created_ms().saturating_sub(DAY_MS), now_ms),
+            !dates::is_too_far_ahead(self.created_ms().saturating_sub(DAY_MS), now_ms),
             self.clone(),
         )
     }
@@ -502,7 +502,7 @@ impl Report {
             true,
         );
 
-        let mut bytes_left = CRASH_BACKTRACE_BYTES;
+        let mut bytes_left = CRASH_BACKTRACE_BYTES_MAX;
         let frame_count = self.backtrace.len();
         self.backtrace = std::mem::take(&mut self.backtrace)
             .into_iter()

@@ -379,10 +379,10 @@ impl Series {
 
     /// Whether both series count the same requests, and differ at most in their results.
     fn counts_same_calls_as(&self, other: &Self) -> bool {
-        self.has_same_object(other) && self.token == other.token
+        self.has_same_activity_and_object(other) && self.token == other.token
     }
 
-    fn has_same_object(&self, other: &Self) -> bool {
+    fn has_same_activity_and_object(&self, other: &Self) -> bool {
         (&self.activity, &self.object, self.measure)
             == (&other.activity, &other.object, other.measure)
     }

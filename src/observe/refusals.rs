@@ -26,10 +26,10 @@ const PAUSE_MS_MAX: u64 = 5 * 60_000;
 const QUIET_MS_MIN: u64 = 15_000;
 /// The thresholds for a long streak, as `(refusal count, duration in milliseconds)`. A streak must
 /// reach both. A retrying program does that, but a person who mistypes does not.
-const LONG_STREAK: (u64, u64) = (20, 30_000);
-/// Like [`LONG_STREAK`], for requests with a token that the cluster has issued. A single device
-/// that retries every 30 seconds reaches these thresholds.
-const LONG_STREAK_WITH_TOKEN: (u64, u64) = (5, 120_000);
+const LONG_STREAK_THRESHOLDS: (u64, u64) = (20, 30_000);
+/// Like [`LONG_STREAK_THRESHOLDS`], for requests with a token that the cluster has issued. A
+/// single device that retries every 30 seconds reaches these thresholds.
+const TOKEN_STREAK_THRESHOLDS: (u64, u64) = (5, 120_000);
 
 /// The state of a request's access token.
 #[derive(
@@ -146,13 +146,14 @@ impl Streak {
         let reaches = |(count, duration_ms): (u64, u64)| {
             self.count >= count && self.last_ms - self.began_ms >= duration_ms
         };
-        reaches(LONG_STREAK) || (group.token_name.is_some() && reaches(LONG_STREAK_WITH_TOKEN))
+        reaches(LONG_STREAK_THRESHOLDS)
+            || (group.token_name.is_some() && reaches(TOKEN_STREAK_THRESHOLDS))
     }
 
     fn is_over(self, group: &GroupKey, now_ms: u64) -> bool {
         // The client's retry interval is known only after many refusals. Until then, assume a slow
         // device that waits minutes between attempts.
-        let is_interval_known = self.is_long(group) || self.count >= LONG_STREAK.0;
+        let is_interval_known = self.is_long(group) || self.count >= LONG_STREAK_THRESHOLDS.0;
         let quiet_ms_max = if is_interval_known {
             (3 * self.longest_pause_ms).clamp(QUIET_MS_MIN, PAUSE_MS_MAX)
         } else {

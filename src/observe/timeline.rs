@@ -260,7 +260,9 @@ fn merge_reports(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
             entry.change_number,
         );
         let existing_entry = match latest_index_by_key.get(&key) {
-            Some(&index) if is_duplicate(&timeline, index, &entry) => timeline.get_mut(index),
+            Some(&index) if is_duplicate_report(&timeline, index, &entry) => {
+                timeline.get_mut(index)
+            }
             Some(_) | None => None,
         };
 
@@ -287,7 +289,7 @@ fn merge_reports(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
 }
 
 /// Whether `entry` reports the same change as `timeline[index]`.
-fn is_duplicate(timeline: &[LinkedEntry], index: usize, entry: &TimelineEntry) -> bool {
+fn is_duplicate_report(timeline: &[LinkedEntry], index: usize, entry: &TimelineEntry) -> bool {
     let Some(existing_entry) = timeline.get(index) else {
         return false;
     };
@@ -530,7 +532,7 @@ impl CauseRule {
             is_node_event(linked_entry, Kind::MemberDown)
                 || is_node_event(linked_entry, Kind::MemberSuspect)
         };
-        let ends_search =
+        let is_search_boundary =
             |linked_entry: &&LinkedEntry| self.may_lag_briefly && is_node_failure(linked_entry);
         let earlier_entries =
             timeline
@@ -539,7 +541,7 @@ impl CauseRule {
                 .enumerate()
                 .rev()
                 .take_while(|(_, linked_entry)| {
-                    is_in_cause_window(linked_entry) && !ends_search(linked_entry)
+                    is_in_cause_window(linked_entry) && !is_search_boundary(linked_entry)
                 });
         let is_possible_cause = |(cause_index, linked_entry): &(usize, &LinkedEntry)| {
             self.matches(effect, &linked_entry.entry)

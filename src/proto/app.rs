@@ -232,17 +232,23 @@ impl App {
                 .is_some_and(|active| active.deployed_ms.abs_diff(now_ms) < TRIAL_PERIOD_MS)
     }
 
-    /// Whether a node should publish its `local` state of an alarm. It should if the local state
+    /// Whether a node should publish its `local_state` of an alarm. It should if the local state
     /// differs from the cluster's state and is newer.
-    pub fn should_publish_alarm(&self, alarm: &str, local: AppAlarmState, now_ms: u64) -> bool {
-        let published = self.alarms.get(alarm).copied().unwrap_or_default();
+    pub fn should_publish_alarm(
+        &self,
+        alarm_name: &str,
+        local_state: AppAlarmState,
+        now_ms: u64,
+    ) -> bool {
+        let published = self.alarms.get(alarm_name).copied().unwrap_or_default();
 
         // A timestamp from a wrong clock becomes `None`, which sorts before every valid one.
         let precedence = |state: AppAlarmState| {
             let is_plausible = state.at_ms <= now_ms + CLOCK_SKEW_MS;
             (is_plausible.then_some(state.at_ms), state.is_raised)
         };
-        local.is_raised != published.is_raised && precedence(local) > precedence(published)
+        local_state.is_raised != published.is_raised
+            && precedence(local_state) > precedence(published)
     }
 }
 

@@ -124,11 +124,11 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    fn signature(secret: &HmacKey, result_key: &IndexKey, body: &[u8]) -> [u8; 16] {
+    fn signature(secret: &HmacKey, result_key: &IndexKey, ticket_bytes: &[u8]) -> [u8; 16] {
         secret.mac_16(&[
             b"cache ticket",
             &checksum::sha256(&[result_key.as_bytes()]),
-            body,
+            ticket_bytes,
         ])
     }
 
@@ -138,27 +138,33 @@ impl Ticket {
             sources_digest,
             last_invalidation,
         } = self;
-        let body = match last_invalidation {
+        let ticket_bytes = match last_invalidation {
             Some(last_invalidation) => {
                 codec::encode_checked(2, b"", &(sources, sources_digest, last_invalidation))
             }
             None => codec::encode_checked(1, b"", &(sources, sources_digest)),
         };
-        codec::base64url(&[&body[..], &Self::signature(secret, result_key, &body)].concat())
+        codec::base64url(
+            &[
+                &ticket_bytes[..],
+                &Self::signature(secret, result_key, &ticket_bytes),
+            ]
+            .concat(),
+        )
     }
 
     /// Decodes a ticket. Returns `None` unless this cluster issued it for this result.
     pub fn decode(text: &str, secret: &HmacKey, result_key: &IndexKey) -> Option<Self> {
         let bytes = codec::from_base64url(text)?;
-        let (body, signature) = bytes.split_last_chunk::<16>()?;
+        let (ticket_bytes, signature) = bytes.split_last_chunk::<16>()?;
 
         // Compare the signatures as integers, so that the timing does not reveal how many bytes
         // match.
         let is_authentic = u128::from_le_bytes(*signature)
-            == u128::from_le_bytes(Self::signature(secret, result_key, body));
+            == u128::from_le_bytes(Self::signature(secret, result_key, ticket_bytes));
 
         let ticket = if let Ok((sources, sources_digest, last_invalidation)) =
-            codec::decode_checked(2, b"", body)
+            codec::decode_checked(2, b"", ticket_bytes)
         {
             Self {
                 sources,
@@ -166,7 +172,7 @@ impl Ticket {
                 last_invalidation: Some(last_invalidation),
             }
         } else {
-            let (sources, sources_digest) = codec::decode_checked(1, b"", body).ok()?;
+            let (sources, sources_digest) = codec::decode_checked(1, b"", ticket_bytes).ok()?;
             Self {
                 sources,
                 sources_digest,

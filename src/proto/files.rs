@@ -332,12 +332,12 @@ impl FileMetadata {
     /// of them.
     fn drop_oldest_over_limit(&mut self, reason: RetentionReason) {
         if self.count_retained(reason) > REPLACED_VERSIONS_MAX
-            && let Some(oldest) = self
+            && let Some(oldest_index) = self
                 .retained
                 .iter()
                 .position(|retained| retained.reason == reason)
         {
-            self.retained.remove(oldest);
+            self.retained.remove(oldest_index);
         }
     }
 }

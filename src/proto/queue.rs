@@ -37,6 +37,7 @@ pub const GROUP_BYTES_MAX: usize = 256 << 10;
 /// The most dead jobs that stay in their group's row. They may take up [`GROUP_BYTES_MAX`] bytes in
 /// addition to the live jobs. Beyond either limit, the oldest move to the [`archive`].
 pub const GROUP_DEAD_JOBS_MAX: usize = 32;
+/// The size limit of a failed job's stored error message.
 pub const ERROR_BYTES_MAX: usize = 1024;
 /// The key prefix of jobs that have no group.
 pub const UNGROUPED_PREFIX: char = '~';

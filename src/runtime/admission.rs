@@ -38,7 +38,7 @@ pub const CONTROL_SOCKET_STREAMS_MAX: usize = CONTROL_SOCKET_CONNECTIONS_MAX / 2
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long a request from a single client (a device, user or visitor) waits behind that client's
 /// earlier requests. The wait is long, because a device may send its whole backlog after an outage.
-const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
+const SINGLE_CLIENT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The limit on concurrent key listings. Each scans all partitions and occupies a thread. Further
 /// listings wait.
@@ -277,7 +277,7 @@ impl Permits {
         let mut share_permit = None;
         if let Some(share) = share {
             let wait_max = if share.is_single_client() {
-                DEVICE_WAIT_MAX
+                SINGLE_CLIENT_WAIT_MAX
             } else {
                 REQUEST_WAIT_MAX
             };

@@ -149,7 +149,7 @@ impl Caller {
         let now_ms = WallTime::now().as_millis();
         let is_credential_valid = self
             .credential()
-            .is_none_or(|credential| credential.is_valid(state, now_ms));
+            .is_none_or(|credential| credential.still_grants_initial_scopes(state, now_ms));
 
         match IssuingAdmin::from_name(state, self.via, &self.name, now_ms) {
             Some(admin) if is_credential_valid => Ok(admin),
@@ -239,7 +239,7 @@ impl Caller {
     }
 
     /// Whether this caller may access only a part of the data.
-    pub fn is_limited(&self) -> bool {
+    pub fn has_restricted_access(&self) -> bool {
         self.device.is_some() || !self.allowed_areas.is_empty()
     }
 
@@ -266,7 +266,7 @@ impl Caller {
     /// Whether this caller may access anything in a bucket, and so may see its definition. Always
     /// false for a device, because its rules are not consulted.
     pub fn may_access_any_key(&self, bucket: &str) -> bool {
-        !self.is_limited() || self.allowed_areas.iter().any(|area| area.bucket == bucket)
+        !self.has_restricted_access() || self.allowed_areas.iter().any(|area| area.bucket == bucket)
     }
 
     /// Whether this caller is limited to sinks (the change streams of buckets), so that it can only
@@ -306,14 +306,14 @@ impl Caller {
             ));
         }
 
-        let limits = match &self.device {
+        let access_description = match &self.device {
             Some(device) => device.describe(),
             None => format!(
                 "this token reaches only {}",
                 rights::describe(&self.allowed_areas)
             ),
         };
-        NodeError::Forbidden(format!("{limits}; {reason}"))
+        NodeError::Forbidden(format!("{access_description}; {reason}"))
     }
 
     /// This caller as recorded in the audit log, with the current time.

@@ -354,7 +354,7 @@ impl Control {
     /// Like [`Self::recheck_access`], but takes the caller's credential.
     pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
         self.check_membership()?;
-        if credential.is_valid(&self.state(), WallTime::now().as_millis()) {
+        if credential.still_grants_initial_scopes(&self.state(), WallTime::now().as_millis()) {
             Ok(())
         } else {
             Err(access_revoked_error())

@@ -138,11 +138,11 @@ impl DataDisk {
             }
 
             self.check_space()?;
-            let write_result = worker::run_blocking_io(task_name, move || {
+            let write_chunks = worker::run_blocking_io(task_name, move || {
                 chunks.iter().try_for_each(|chunk| file.write_all(chunk))?;
                 Ok(file)
             });
-            file = write_result.await?;
+            file = write_chunks.await?;
         }
 
         Ok(file)

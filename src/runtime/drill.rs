@@ -89,14 +89,14 @@ async fn poll_drill_file(peers: Peers, node: NodeId, path: PathBuf) {
         }
 
         for lane in Lane::ALL {
-            let name = lane.name();
-            if lanes_to_cut.contains(name) != cut_lanes.contains(name) {
+            let lane_name = lane.name();
+            if lanes_to_cut.contains(lane_name) != cut_lanes.contains(lane_name) {
                 tracing::warn!(
-                    lane = name,
-                    cut = lanes_to_cut.contains(name),
+                    lane = lane_name,
+                    cut = lanes_to_cut.contains(lane_name),
                     "a drill changed a lane"
                 );
-                peers.set_cut(Some(lane), None, lanes_to_cut.contains(name));
+                peers.set_cut(Some(lane), None, lanes_to_cut.contains(lane_name));
             }
         }
         cut_lanes = lanes_to_cut;
@@ -159,11 +159,12 @@ fn number_after<N: FromStr + Default>(text: &str, prefix: &str) -> N {
 }
 
 fn read_drill_file(path: &Path) -> String {
-    let mut text = Vec::new();
+    let mut bytes = Vec::new();
     let file = std::fs::File::open(path);
     // An unreadable file counts as empty.
-    let _read_result = file.and_then(|file| file.take(DRILL_FILE_BYTES_MAX).read_to_end(&mut text));
-    String::from_utf8_lossy(&text).into_owned()
+    let _read_result =
+        file.and_then(|file| file.take(DRILL_FILE_BYTES_MAX).read_to_end(&mut bytes));
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[cfg(test)]

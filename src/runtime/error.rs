@@ -137,6 +137,7 @@ pub enum NodeError {
         "{answered} of the {need} owners that are needed answered; nothing was changed; try again, or another node"
     )]
     /// Too few of the key's owners (the nodes that store it) responded for a quorum.
+    /// `answered` is the number that responded, and `need` is the size of the quorum.
     TooFewOwners { answered: usize, need: usize },
     /// Read repair timed out: the value could not be copied to enough owners (the nodes that store
     /// the key).
@@ -184,12 +185,14 @@ pub enum NodeError {
     MayReturn {
         name: String,
         why: MayReturnReason,
+        /// Whether a removal or a replacement was requested.
         attempt: RetirementKind,
     },
     #[error(
         "{wanted} copies were requested, but only {owners} machine(s) store this key; nothing was changed"
     )]
-    /// The requested quorum is larger than the number of the key's replicas.
+    /// The requested quorum is larger than the number of the key's replicas. `wanted` is the size
+    /// of that quorum, and `owners` is the number of replicas.
     QuorumTooLarge { wanted: u8, owners: u8 },
     #[error(
         "less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on"
@@ -224,7 +227,7 @@ pub enum NodeError {
         "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads \
          and deletes go on; remove files that are not needed, and it goes on by itself"
     )]
-    /// The disk is running out of inodes.
+    /// The disk is running out of inodes. `left` is the number of free inodes.
     OutOfInodes { left: u64 },
     #[error(
         "the files of this machine were removed or renamed while Ringfort runs; nothing was stored; use another \

@@ -248,10 +248,12 @@ impl HubClient {
         let address = self.address();
         match head.status {
             StatusCode::OK => {
-                parse(&response_body, self.origin()).map_err(|cause| HubError::Response {
-                    address,
-                    cause,
-                    ignored: self.server.ignored_setting,
+                parse_check_in_response(&response_body, self.origin()).map_err(|cause| {
+                    HubError::Response {
+                        address,
+                        cause,
+                        ignored: self.server.ignored_setting,
+                    }
                 })
             }
             status if is_block_page(&head) => Err(HubError::Blocked { address, status }),
@@ -312,7 +314,7 @@ fn file_advice(status: StatusCode, is_blocked: bool) -> String {
     }
 }
 
-fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, InvalidResponse> {
+fn parse_check_in_response(bytes: &[u8], origin: String) -> Result<HubResponse, InvalidResponse> {
     // Require a JSON object, because serde would also deserialize the struct from an array.
     let is_object = bytes.trim_ascii_start().starts_with(b"{");
     let response = match serde_json::from_slice::<WireResponse>(bytes) {
@@ -392,7 +394,7 @@ mod tests {
     use super::{HubResponse, InvalidResponse, TEXT_BYTES_MAX};
 
     fn parse(response: &Value) -> Result<HubResponse, InvalidResponse> {
-        super::parse(response.to_string().as_bytes(), String::new())
+        super::parse_check_in_response(response.to_string().as_bytes(), String::new())
     }
 
     #[test]

@@ -152,7 +152,7 @@ pub fn describe_threads(pid: u32) -> Vec<String> {
     let Some(tasks) = process(pid).and_then(|process| process.tasks().ok()) else {
         return Vec::new();
     };
-    let describe = |task: Task| {
+    let describe_thread = |task: Task| {
         let Status { name, state, .. } = task.status().ok()?;
         Some(
             match read_kernel_file(format!("/proc/{pid}/task/{}/wchan", task.tid)).trim() {
@@ -165,7 +165,7 @@ pub fn describe_threads(pid: u32) -> Vec<String> {
     let mut threads: Vec<String> = tasks
         .flatten()
         .take(CRASH_LIST_ENTRIES_MAX)
-        .filter_map(describe)
+        .filter_map(describe_thread)
         .collect();
     threads.sort_unstable();
     threads

@@ -11,4 +11,4 @@ pub const LINKAGE: &str = env!("RINGFORT_LINKED");
 
 /// The environment variable that the supervisor process sets for its worker (the process that
 /// serves requests). The value identifies the supervisor.
-pub const WORKER_OF_VAR: &str = "RINGFORT_WORKER_OF";
+pub const SUPERVISOR_ID_VAR: &str = "RINGFORT_WORKER_OF";

@@ -220,7 +220,7 @@ pub struct Configuration {
     data_dir: PathBuf,
     machine: Mutex<MachineConfig>,
     effective_settings: watch::Sender<Arc<Settings>>,
-    reloads: OnceLock<mpsc::Sender<ReloadRequest>>,
+    reload_sender: OnceLock<mpsc::Sender<ReloadRequest>>,
 }
 
 impl Configuration {
@@ -242,7 +242,7 @@ impl Configuration {
             data_dir,
             machine,
             effective_settings: watch::Sender::default(),
-            reloads: OnceLock::new(),
+            reload_sender: OnceLock::new(),
         };
         this.change_machine_config(|_| {});
         this
@@ -283,7 +283,7 @@ impl Configuration {
     /// a request.
     pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
         let (sender, receiver) = mpsc::channel(QUEUED_RELOADS_MAX);
-        let _already_set = self.reloads.set(sender);
+        let _already_set = self.reload_sender.set(sender);
         receiver
     }
 
@@ -291,8 +291,8 @@ impl Configuration {
     /// nothing has changed.
     pub async fn reload(&self, scope: ReloadScope) -> Result<Reloaded, NodeError> {
         let (reply_sender, reply) = oneshot::channel();
-        let reloads = self.reloads.get().ok_or(NodeError::Stopping)?;
-        reloads
+        let reload_sender = self.reload_sender.get().ok_or(NodeError::Stopping)?;
+        reload_sender
             .try_send((scope, reply_sender))
             .map_err(|_full_or_gone| NodeError::Busy)?;
 

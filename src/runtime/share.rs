@@ -683,7 +683,7 @@ mod tests {
         let shares = Shares::new(1000, 800);
         let visitor_share =
             |address: String| shares.get_or_create(ShareOwner::visitor(address.parse().unwrap()));
-        let count_admitted_streams = |address: fn(u16) -> String| {
+        let count_admitted_waits = |address: fn(u16) -> String| {
             Vec::from_iter(
                 (0..500)
                     .filter_map(|number| visitor_share(address(number)).take(Pool::Waits, 1).ok()),
@@ -692,11 +692,11 @@ mod tests {
         };
 
         assert_eq!(
-            count_admitted_streams(|number| format!("2001:db8::{number}")),
+            count_admitted_waits(|number| format!("2001:db8::{number}")),
             50
         );
         assert_eq!(
-            count_admitted_streams(|number| format!("2001:db8:{number}::1")),
+            count_admitted_waits(|number| format!("2001:db8:{number}::1")),
             200
         );
         assert!(is_visitor_id(

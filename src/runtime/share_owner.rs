@@ -53,6 +53,7 @@ impl ShareOwner {
         Self::Visitor(with_prefix(VISITOR_PREFIX, hash))
     }
 
+    /// Names this owner in an error message.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Device(_) => "this device",

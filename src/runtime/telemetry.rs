@@ -39,7 +39,7 @@ pub const LATENCY_BUCKET_COUNT: usize = (LATENCY_POWERS_OF_TWO - 1) * BUCKETS_PE
 
 struct OperationCounters {
     status_classes: [AtomicU64; STATUS_CLASS_COUNT],
-    latency: [AtomicU64; LATENCY_BUCKET_COUNT],
+    latency_buckets: [AtomicU64; LATENCY_BUCKET_COUNT],
     latency_sum_us: AtomicU64,
 }
 
@@ -48,7 +48,7 @@ impl Default for OperationCounters {
         let zero = |_| AtomicU64::new(0);
         Self {
             status_classes: std::array::from_fn(zero),
-            latency: std::array::from_fn(zero),
+            latency_buckets: std::array::from_fn(zero),
             latency_sum_us: AtomicU64::new(0),
         }
     }
@@ -90,11 +90,11 @@ impl ResponseCounts {
     /// Subtracts an earlier snapshot, which leaves the responses since that snapshot.
     pub fn since(&self, earlier: &Self) -> Self {
         let mut counts = *self;
-        let current = counts
+        let current_counts = counts
             .status_classes
             .iter_mut()
             .chain(&mut counts.latency_buckets);
-        for (current, earlier) in current.zip(
+        for (current, earlier) in current_counts.zip(
             earlier
                 .status_classes
                 .iter()
@@ -154,7 +154,7 @@ impl Telemetry {
         }
 
         let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-        if let Some(counter) = counters.latency.get(bucket_of(latency_us)) {
+        if let Some(counter) = counters.latency_buckets.get(bucket_of(latency_us)) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
         counters
@@ -202,7 +202,7 @@ impl Telemetry {
                 .each_ref()
                 .map(|counter| counter.load(Ordering::Relaxed)),
             latency_buckets: counters
-                .latency
+                .latency_buckets
                 .each_ref()
                 .map(|counter| counter.load(Ordering::Relaxed)),
         })
@@ -240,7 +240,7 @@ impl Telemetry {
         for ((_, name), counters) in OPERATIONS.iter().zip(&self.operations) {
             let mut cumulative_count = 0;
             let mut power = 0;
-            for (bucket, counter) in counters.latency.iter().enumerate() {
+            for (bucket, counter) in counters.latency_buckets.iter().enumerate() {
                 // Export only the bucket bounds that are powers of two. Exporting all bounds would
                 // quadruple the series without improving alerts.
                 while bucket_min_us(bucket) >= 1 << power {

@@ -168,7 +168,8 @@ impl VendorServer {
         writer: &mut dyn io::Write,
     ) -> Result<Parts, TransferError> {
         let deadline = time::mono() + timeout;
-        let response = self.request_until(method, &self.url, Vec::new(), body, Some(deadline))?;
+        let response =
+            self.request_with_deadline(method, &self.url, Vec::new(), body, Some(deadline))?;
 
         let head = response.head.clone();
         if head.status.is_success() {
@@ -193,7 +194,7 @@ impl VendorServer {
             return Ok("the vendor's list has no release".to_owned());
         };
 
-        file_url(newest)?;
+        release_file_url(newest)?;
         Ok(format!(
             "the vendor's newest release is {}",
             newest.version()
@@ -255,12 +256,15 @@ impl VendorServer {
             return Ok(None);
         };
 
-        Ok(Some((newest.version().to_owned(), file_url(newest)?)))
+        Ok(Some((
+            newest.version().to_owned(),
+            release_file_url(newest)?,
+        )))
     }
 
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
     /// appended to its path. Does blocking I/O.
-    pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), VendorError> {
+    pub fn upload(&self, file_name: &str, bytes: &[u8]) -> Result<(), VendorError> {
         // A URL is presigned for one file if it has a query and its path does not end with a slash.
         // Such a URL must stay unchanged, because S3 and Azure include the path in the signature.
         let (path, query) = self
@@ -270,7 +274,7 @@ impl VendorServer {
         let upload_url = if is_for_one_file {
             self.url.clone()
         } else {
-            format!("{}/{name}{query}", path.trim_end_matches('/'))
+            format!("{}/{file_name}{query}", path.trim_end_matches('/'))
         };
         let url = redact::without_credentials(&upload_url);
 
@@ -329,7 +333,7 @@ impl VendorServer {
         let mut url = url.to_owned();
 
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.request_until(
+            let response = self.request_with_deadline(
                 Method::GET,
                 &url,
                 range_header.clone(),
@@ -351,10 +355,10 @@ impl VendorServer {
 
     /// Sends a request, and blocks until the response headers have arrived.
     fn request(&self, method: Method, url: &str, body: Bytes) -> Result<Response, TransferError> {
-        self.request_until(method, url, Vec::new(), body, None)
+        self.request_with_deadline(method, url, Vec::new(), body, None)
     }
 
-    fn request_until(
+    fn request_with_deadline(
         &self,
         method: Method,
         url: &str,
@@ -454,7 +458,7 @@ fn without_version_prefixes(list: &str) -> Option<String> {
 }
 
 /// The URL of a release's file for this build's target triple.
-fn file_url(release: &Release) -> Result<String, NoFileForTarget> {
+fn release_file_url(release: &Release) -> Result<String, NoFileForTarget> {
     let asset = release
         .assets()
         .iter()

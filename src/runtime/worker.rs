@@ -115,8 +115,8 @@ pub fn spawn_supervised<F>(
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let group = tasks::group_named(name, Kind::Kept);
-    let stats = Arc::clone(&group);
+    let task_group = tasks::group_named(name, Kind::Kept);
+    let stats = Arc::clone(&task_group);
 
     let restart_loop = async move {
         let mut restart_limiter = RestartLimiter::default();
@@ -141,7 +141,7 @@ where
     };
     spawn_metered(
         name,
-        Metered::new(tasks::track_running(group), restart_loop),
+        Metered::new(tasks::track_running(task_group), restart_loop),
     )
 }
 

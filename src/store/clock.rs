@@ -9,14 +9,14 @@ use ringfort_base::codec;
 use ringfort_proto::cluster::clock::ClockHistory;
 
 const FILE_NAME: &str = "clock";
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 const CHECKSUM_TAG: &[u8] = b"clock";
 
 /// Returns `None` if the file is missing or damaged. The node then trusts its clock less, but loses
 /// no data.
 pub fn read(dir: &Path) -> io::Result<Option<ClockHistory>> {
     match fs::read(dir.join(FILE_NAME)) {
-        Ok(bytes) => Ok(codec::decode_checked(VERSION, CHECKSUM_TAG, &bytes).ok()),
+        Ok(bytes) => Ok(codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, &bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -26,7 +26,7 @@ pub fn read(dir: &Path) -> io::Result<Option<ClockHistory>> {
 pub fn write(dir: &Path, history: &ClockHistory) -> io::Result<()> {
     data_dir::write_atomically(
         &dir.join(FILE_NAME),
-        &codec::encode_checked(VERSION, CHECKSUM_TAG, history),
+        &codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, history),
     )
 }
 

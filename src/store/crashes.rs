@@ -136,12 +136,12 @@ impl CrashReportDir {
     }
 
     pub fn stored_bytes_for(&self, node: NodeId) -> u64 {
-        let node_reports = self
+        let node_report_ids = self
             .sorted_ids(REPORT_EXTENSION)
             .unwrap_or_default()
             .into_iter()
             .filter(|id| id.node() == node);
-        node_reports
+        node_report_ids
             .filter_map(|id| fs::metadata(self.path(&id, REPORT_EXTENSION)).ok())
             .map(|metadata| metadata.len())
             .sum()

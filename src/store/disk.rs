@@ -62,7 +62,7 @@ pub fn read_exact_at<F: DiskFile>(file: &F, offset: u64, len: usize) -> io::Resu
     {
         match file.read_at(rest, offset + filled_len as u64) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(read) => filled_len += read,
+            Ok(read_len) => filled_len += read_len,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }

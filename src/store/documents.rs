@@ -12,7 +12,7 @@ use crate::data_dir;
 use ringfort_base::codec;
 
 const FILE_NAME: &str = "documents";
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 const CHECKSUM_TAG: &[u8] = b"served documents";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct ServedWatermark {
 pub fn read(dir: &Path) -> ServedWatermark {
     fs::read(dir.join(FILE_NAME))
         .ok()
-        .and_then(|bytes| codec::decode_checked(VERSION, CHECKSUM_TAG, &bytes).ok())
+        .and_then(|bytes| codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, &bytes).ok())
         .unwrap_or_default()
 }
 
@@ -38,7 +38,7 @@ pub fn read(dir: &Path) -> ServedWatermark {
 pub fn write(dir: &Path, watermark: ServedWatermark) -> io::Result<()> {
     data_dir::write_atomically(
         &dir.join(FILE_NAME),
-        &codec::encode_checked(VERSION, CHECKSUM_TAG, &watermark),
+        &codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, &watermark),
     )
 }
 

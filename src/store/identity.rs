@@ -119,8 +119,8 @@ const AUTHORITY_KEY_FILE: &str = "ca.key";
 /// Returns `None` if the directory has no identity yet.
 pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     let path = dir.join("node.json");
-    let text = match fs::read(&path) {
-        Ok(text) => text,
+    let json_bytes = match fs::read(&path) {
+        Ok(json_bytes) => json_bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(IdentityError::Io { path, source }),
     };
@@ -132,14 +132,14 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     if let Ok(StableFields {
         format: Some(StoredLevel { level, release }),
         ..
-    }) = serde_json::from_slice(&text)
+    }) = serde_json::from_slice(&json_bytes)
         && level > FormatLevel::of_release(release::own())
     {
         return Err(IdentityError::NeedsNewerRelease { needs: release });
     }
 
     let file: NodeFile =
-        serde_json::from_slice(&text).map_err(|error| damage_error(error.to_string()))?;
+        serde_json::from_slice(&json_bytes).map_err(|error| damage_error(error.to_string()))?;
     match &file.version {
         Version::Number(VERSION) => {}
         Version::Notice(_) if file.format.is_some() => {}
@@ -195,7 +195,7 @@ pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
 
 /// The credentials of a joining node, as PEM text.
 #[derive(Debug, Clone)]
-pub struct IssuedIdentity {
+pub struct IssuedCredentials {
     pub authority: String,
     /// The authority's private key. Every node has it, because any node may admit new nodes.
     pub authority_key: Redacted<String>,
@@ -210,7 +210,7 @@ pub fn join(
     cluster: ClusterId,
     node: NodeId,
     name: &str,
-    issued: &IssuedIdentity,
+    issued: &IssuedCredentials,
 ) -> Result<Identity, IdentityError> {
     let identity = Identity {
         cluster,
@@ -254,11 +254,11 @@ pub fn issue_credentials(
     dir: &Path,
     cluster: ClusterId,
     node: NodeId,
-) -> Result<IssuedIdentity, IdentityError> {
-    let _switch_guard = replacement::complete_switch_and_lock(dir)?;
+) -> Result<IssuedCredentials, IdentityError> {
+    let _authority_replacement_lock = replacement::complete_switch_and_lock(dir)?;
     let peer::PeerCredentials {
-        authority,
-        certificate,
+        ca_certificates: authority,
+        certificate_chain: certificate,
         key,
     } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
@@ -266,7 +266,7 @@ pub fn issue_credentials(
     // switched authorities still presents a certificate from the old authority.
     let authority = authority
         + &replacement::read_if_exists(dir, replacement::OLD_AUTHORITY_FILE)?.unwrap_or_default();
-    Ok(IssuedIdentity {
+    Ok(IssuedCredentials {
         authority,
         authority_key,
         certificate,
@@ -297,12 +297,12 @@ pub fn format_level(dir: &Path) -> FormatLevel {
 /// Raises the data directory's format level. Call this before storing data of that level, so that
 /// an older release does not mistake the data for damage. A level that the running release does not
 /// support is recorded too, but the call then fails with [`IdentityError::NeedsNewerRelease`].
-pub fn record_format_level(dir: &Path, format: &StoredLevel) -> Result<(), IdentityError> {
+pub fn record_format_level(dir: &Path, new_level: &StoredLevel) -> Result<(), IdentityError> {
     let _guard = WRITE_LOCK.lock();
     if let Some(identity) = read(dir)?
-        && format_level(dir) < format.level
+        && format_level(dir) < new_level.level
     {
-        write_with_format(dir, &identity, Some(format.clone()))?;
+        write_with_format(dir, &identity, Some(new_level.clone()))?;
     }
 
     // This read fails if the running release does not support the recorded level.
@@ -354,11 +354,11 @@ fn write_with_format(
 
 fn create_certificates(identity: &Identity) -> Result<[(&'static str, String); 4], rcgen::Error> {
     let ca_key = generate_key()?;
-    let ca = authority_params(format!("Ringfort cluster {}", identity.cluster))?;
-    let ca_certificate = ca.self_signed(&ca_key)?;
+    let ca_params = authority_params(format!("Ringfort cluster {}", identity.cluster))?;
+    let ca_certificate = ca_params.self_signed(&ca_key)?;
 
     let node_key = generate_key()?;
-    let issuer = Issuer::from_params(&ca, &ca_key);
+    let issuer = Issuer::from_params(&ca_params, &ca_key);
     let node_certificate =
         peer::certificate_params(identity.cluster, identity.node)?.signed_by(&node_key, &issuer)?;
     Ok([
@@ -375,11 +375,11 @@ fn create_certificates(identity: &Identity) -> Result<[(&'static str, String); 4
 /// The parameters for a given `name` must never change, because `parse_issuer` rebuilds an existing
 /// authority from them.
 fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
-    let mut ca = CertificateParams::new(Vec::new())?;
-    ca.distinguished_name.push(DnType::CommonName, name);
-    ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    Ok(ca)
+    let mut ca_params = CertificateParams::new(Vec::new())?;
+    ca_params.distinguished_name.push(DnType::CommonName, name);
+    ca_params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    ca_params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(ca_params)
 }
 
 fn load_authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
@@ -396,15 +396,18 @@ fn generate_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
-fn parse_issuer(key: &str, pem: &str) -> Result<Issuer<'static, KeyPair>, IdentityError> {
-    let der = CertificateDer::from_pem_slice(pem.as_bytes());
+fn parse_issuer(
+    key_pem: &str,
+    certificate_pem: &str,
+) -> Result<Issuer<'static, KeyPair>, IdentityError> {
+    let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes());
     let certificate_fields = der
         .ok()
         .and_then(|der| certificate::parse_fields(&der))
         .ok_or(rcgen::Error::CouldNotParseCertificate)?;
     Ok(Issuer::new(
         authority_params(certificate_fields.issuer)?,
-        KeyPair::from_pem(key)?,
+        KeyPair::from_pem(key_pem)?,
     ))
 }
 

@@ -43,9 +43,9 @@ pub struct Position {
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// A read failed, or a write failed before the journal was in use. No stored data changed.
-    /// `doing` describes the failed operation.
     #[error("the journal failed while {doing}: {source}")]
     Io {
+        /// The operation that failed, as a phrase that follows "while".
         doing: &'static str,
         source: io::Error,
     },
@@ -64,8 +64,11 @@ pub enum JournalError {
 }
 
 impl JournalError {
-    pub fn io(doing: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::Io { doing, source }
+    pub fn io(operation: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io {
+            doing: operation,
+            source,
+        }
     }
 
     fn corrupt(place: impl Into<String>, reason: impl Into<String>) -> Self {

@@ -261,7 +261,7 @@ fn complete_index(dir: &Path, segment_start: u64, parse_line: ParseLine) -> io::
         return Ok(());
     }
     let blocks = read::summarized_blocks(dir, segment_start, &segment_file, parse_line)?;
-    write_index(dir, segment_start, &blocks).map(|_index| ())
+    write_index(dir, segment_start, &blocks).map(|_index_file| ())
 }
 
 fn write_index(dir: &Path, segment_start: u64, blocks: &[Block]) -> io::Result<File> {

@@ -22,7 +22,7 @@ use ringfort_proto::kv::object::Stamp;
 pub const FILE_NAME: &str = "marks";
 /// The temporary name during a write.
 const TEMPORARY_NAME: &str = "marks.next";
-const VERSION: u8 = 2;
+const FORMAT_VERSION: u8 = 2;
 const CHECKSUM_TAG: &[u8] = b"marks";
 
 /// The content of the file.
@@ -67,10 +67,10 @@ struct MarksV1 {
     legacy_hints: BTreeMap<NodeId, BTreeSet<PartitionId>>,
 }
 
-const VERSION_1: u8 = 1;
+const FORMAT_VERSION_1: u8 = 1;
 
 fn decode_marks(bytes: &[u8]) -> Option<Marks> {
-    if let Ok(marks) = codec::decode_checked(VERSION, CHECKSUM_TAG, bytes) {
+    if let Ok(marks) = codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, bytes) {
         return Some(marks);
     }
     let MarksV1 {
@@ -78,7 +78,7 @@ fn decode_marks(bytes: &[u8]) -> Option<Marks> {
         merged_partitions,
         last_incarnation,
         legacy_hints,
-    } = codec::decode_checked(VERSION_1, CHECKSUM_TAG, bytes).ok()?;
+    } = codec::decode_checked(FORMAT_VERSION_1, CHECKSUM_TAG, bytes).ok()?;
     Some(Marks {
         adopted_layout_version,
         merged_partitions,
@@ -139,11 +139,15 @@ impl MarksFile {
             return Ok(());
         }
 
-        self.write(&codec::encode_checked(VERSION, CHECKSUM_TAG, &new_marks))
-            .map_err(|source| {
-                let path = self.dir.join(FILE_NAME);
-                MarksError::Io { path, source }
-            })?;
+        self.write(&codec::encode_checked(
+            FORMAT_VERSION,
+            CHECKSUM_TAG,
+            &new_marks,
+        ))
+        .map_err(|source| {
+            let path = self.dir.join(FILE_NAME);
+            MarksError::Io { path, source }
+        })?;
         *self.marks.lock() = new_marks;
         Ok(())
     }
@@ -162,7 +166,7 @@ impl MarksFile {
 mod tests {
     use std::fs;
 
-    use super::{CHECKSUM_TAG, FILE_NAME, Marks, MarksError, MarksFile, MarksV1, VERSION_1};
+    use super::{CHECKSUM_TAG, FILE_NAME, FORMAT_VERSION_1, Marks, MarksError, MarksFile, MarksV1};
     use ringfort_base::codec;
     use ringfort_base::id::{NodeId, PartitionId};
 
@@ -179,7 +183,7 @@ mod tests {
         };
         fs::write(
             dir.path().join(FILE_NAME),
-            codec::encode_checked(VERSION_1, CHECKSUM_TAG, &marks_v1),
+            codec::encode_checked(FORMAT_VERSION_1, CHECKSUM_TAG, &marks_v1),
         )
         .unwrap();
         let MarksV1 {
@@ -241,9 +245,9 @@ mod tests {
         ));
         let damaged_path = MarksFile::quarantine(dir.path()).unwrap();
         assert_eq!(fs::read(damaged_path).unwrap(), bytes);
-        let empty_file = MarksFile::open(dir.path()).unwrap();
-        assert_eq!(empty_file.read(Marks::clone), Marks::default());
-        empty_file
+        let reset_marks = MarksFile::open(dir.path()).unwrap();
+        assert_eq!(reset_marks.read(Marks::clone), Marks::default());
+        reset_marks
             .update(|marks| *marks = saved_marks.clone())
             .unwrap();
         let other_dir = tempfile::tempdir().unwrap();

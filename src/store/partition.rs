@@ -628,7 +628,10 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Raises the purge floor in memory, so that remote data with a lower floor is refused. Returns
     /// whether the floor rose.
     pub fn raise_purge_floor(&self, partition: PartitionId, floor: u64) -> bool {
-        self.shared.lock(partition).purge_floor.raise(floor)
+        self.shared
+            .lock(partition)
+            .purge_floor
+            .raise_and_enforce(floor)
     }
 
     /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. The new floor

@@ -229,11 +229,11 @@ fn remove_keys(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
     const REMOVAL_BATCH_LEN: usize = 500;
 
     for batch in keys.chunks(REMOVAL_BATCH_LEN) {
-        let pending: Result<Vec<_>, _> = batch
+        let pending_removals: Result<Vec<_>, _> = batch
             .iter()
             .map(|key| store.remove_without_read(key))
             .collect();
-        pending?
+        pending_removals?
             .into_iter()
             .try_for_each(PendingCommit::wait_durable_blocking)?;
     }

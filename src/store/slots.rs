@@ -217,7 +217,7 @@ pub fn remove_slots_except(data_path: &Path, retained_releases: &[&str]) -> io::
 mod tests {
     use super::{FailedRelease, FormatLevel, ProgramChoice, Slots, Trial, identity};
 
-    fn on_trial(release: &str) -> Slots {
+    fn slots_with_trial(release: &str) -> Slots {
         let trial = Trial {
             release: release.to_owned(),
             ..Trial::default()
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn an_unapproved_release_is_started_twice_and_then_rolled_back() {
-        let mut slots = on_trial("0.7.0");
+        let mut slots = slots_with_trial("0.7.0");
         for starts in [1, 2] {
             std::assert_matches!(slots.choose("0.5.0"), ProgramChoice::Trial(trial) if trial.starts == starts);
         }
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn the_installed_program_runs_if_it_is_newer_or_is_the_release_on_trial() {
-        let mut slots = on_trial("0.7.0");
+        let mut slots = slots_with_trial("0.7.0");
         slots.approve();
         assert_eq!(
             slots.choose("0.5.0"),
@@ -260,7 +260,7 @@ mod tests {
             ProgramChoice::Installed,
             "installed by hand later"
         );
-        let mut slots = on_trial("0.5.0");
+        let mut slots = slots_with_trial("0.5.0");
         assert_eq!(
             (slots.choose("0.5.0"), slots.current),
             (ProgramChoice::Installed, None)
@@ -272,8 +272,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("slots")).unwrap();
         assert_eq!(Slots::read(dir.path()), Slots::default());
-        on_trial("0.7.0").write(dir.path()).unwrap();
-        assert_eq!(Slots::read(dir.path()), on_trial("0.7.0"));
+        slots_with_trial("0.7.0").write(dir.path()).unwrap();
+        assert_eq!(Slots::read(dir.path()), slots_with_trial("0.7.0"));
         std::fs::write(dir.path().join("slots/state.json"), b"{\"current\": \"0.").unwrap();
         assert_eq!(Slots::read(dir.path()), Slots::default());
     }
@@ -313,7 +313,7 @@ mod tests {
         let json = r#"{"current":"0.6.0","trial":{"release":"0.7.0","starts":1,"memory":7},"refused":{"release":"0.6.5","reason":"bad"},"stopped_ms":9}"#;
         let slots = Slots {
             stopped_at_ms: 9,
-            ..on_trial("0.7.0")
+            ..slots_with_trial("0.7.0")
         };
         let trial = Trial {
             starts: 1,

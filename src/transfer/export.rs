@@ -329,7 +329,7 @@ impl ExportState {
                 .await
             {
                 Err(error) if self.should_retry_pages => retries.wait_or_give_up(error).await?,
-                fill_result => return fill_result,
+                fetch_result => return fetch_result,
             }
         }
     }

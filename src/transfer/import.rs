@@ -329,7 +329,7 @@ impl Imports {
         let bucket_creator = caller.based_on(self.control.state());
         let is_bucket_created = match self.control.view_with_bucket(bucket_name).await {
             Ok(_) => false,
-            Err(_missing) if caller.is_limited() => {
+            Err(_missing) if caller.has_restricted_access() => {
                 let reason = format!(
                     "bucket `{bucket_name}` does not exist, and a limited token cannot create it"
                 );
@@ -426,11 +426,11 @@ impl Import {
         .with_lease(lease);
         let second_pass = worker::run_blocking("importing", move || {
             let _permit = permit;
-            store_all(writer, &scan, &file, &parse_options)
+            store_all_rows(writer, &scan, &file, &parse_options)
         });
         let report = second_pass.await?;
 
-        let unfinished = |error| NodeError::ImportUnfinished(Box::new(error));
+        let to_unfinished_error = |error| NodeError::ImportUnfinished(Box::new(error));
         if let Some(column_changes) = &report.columns {
             imports
                 .control
@@ -440,7 +440,7 @@ impl Import {
                     format!("changes the columns of bucket `{bucket_name}`: {column_changes}"),
                 )
                 .await
-                .map_err(unfinished)?;
+                .map_err(to_unfinished_error)?;
         }
         if let Some(columns) = merged_columns
             && report.stored + report.unchanged > 0
@@ -455,7 +455,7 @@ impl Import {
                     },
                 )
                 .await
-                .map_err(unfinished)?;
+                .map_err(to_unfinished_error)?;
         }
         Ok(report)
     }
@@ -729,7 +729,7 @@ impl FileScan {
 }
 
 /// The second pass: stores the rows, and reports those that are invalid or replaced by a later row.
-fn store_all(
+fn store_all_rows(
     mut writer: ImportWriter,
     scan: &FileScan,
     file: &File,

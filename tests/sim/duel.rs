@@ -552,7 +552,7 @@ impl Duel {
                 let owner = &mut self.owners[at];
                 if matches!(input, AcceptorResponse::Outdated) {
                     owner.epoch = owner.epoch.max(epoch);
-                    owner.floor.raise(floor);
+                    owner.floor.raise_and_enforce(floor);
                 }
                 owner.proposer.handle(node_of(from), ballot, input, now);
                 self.drive(at);
@@ -705,7 +705,7 @@ impl Duel {
         for source in sources {
             let source = &mut self.owners[*source];
             (source.epoch, new.purged) = (epoch, new.purged.max(source.purged));
-            new.floor.raise(source.floor.get());
+            new.floor.raise_and_enforce(source.floor.get());
             let Some(mut cell) = source
                 .durable
                 .as_deref()

@@ -104,7 +104,7 @@ impl Node {
             run: self.run,
             seqno: self.next_seqno,
         };
-        if let Some(runs) = self.disk.runs.reserving(position) {
+        if let Some(runs) = self.disk.runs.with_reservation_for(position) {
             self.disk.runs = runs;
         }
         position
@@ -416,7 +416,7 @@ impl World<'_> {
             since_seqnos[node] = self.nodes[node]
                 .disk
                 .runs
-                .resolve(since.get(&id_of(node)).copied());
+                .first_seqno_to_list(since.get(&id_of(node)).copied());
             cursor.insert(id_of(node), position);
         }
         let issued = cursor.clone();
@@ -447,7 +447,7 @@ impl World<'_> {
                 .map(|it| it.node.0 as usize)
                 .collect();
             let merged = self.merged(key, &sources);
-            changed_key.hold_back(&mut cursor, merged.map(|version| version.number), QUORUM);
+            changed_key.rewind_cursor(&mut cursor, merged.map(|version| version.number), QUORUM);
             match merged.filter(|version| changed_key.must_be_saved(version.number, true)) {
                 Some(version) => changes.push((key, version)),
                 None => self.counts.skipped_keys += 1,

@@ -4,7 +4,7 @@
 //! reissues its own certificate before it expires, and when the names change.
 //!
 //! A certificate is served only if it parses and matches its private key. It must also be within
-//! its validity period, except in `for_stopped_node` and
+//! its validity period, except in `for_rescue_console` and
 //! `load_customer_certificate_ignoring_dates`.
 
 pub mod uploaded;
@@ -217,7 +217,7 @@ impl Certificates {
 /// Prefers the customer's certificate, and falls back to the last certificate that the node issued
 /// to itself. The fallback is returned even if it has expired: a browser warning is better than no
 /// access to a failing node.
-pub fn for_stopped_node(
+pub fn for_rescue_console(
     data_dir: &Path,
     files: Option<&CertificateFiles>,
 ) -> Option<ServerCertificate> {

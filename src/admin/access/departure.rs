@@ -43,7 +43,10 @@ fn contact_refutes_claim(contact_age: Option<Duration>, claim_age: Duration) -> 
 
 /// Returns the reason for this node's departure, once the departure is certain enough to delete the
 /// CA key.
-fn confirmed_reason(identity_files: &IdentityFiles, is_claim_refuted: bool) -> Option<String> {
+fn confirmed_departure_reason(
+    identity_files: &IdentityFiles,
+    is_claim_refuted: bool,
+) -> Option<String> {
     let state = identity_files.control.state();
     let local_member = state.members.get(&identity_files.cluster.identity.node);
     if let Some(local_member) = local_member.filter(|member| member.state == MemberState::Removed) {
@@ -66,8 +69,8 @@ fn confirmed_reason(identity_files: &IdentityFiles, is_claim_refuted: bool) -> O
 
 async fn mark_removed(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
     let identity_dir = identity_files.disk.dir().join("identity");
-    let description = "marking this machine as removed";
-    worker::run_blocking_io(description, move || {
+    let task_name = "marking this machine as removed";
+    worker::run_blocking_io(task_name, move || {
         removed::mark_as_removed(&identity_dir, &reason)
     })
     .await
@@ -100,7 +103,7 @@ impl Worker<DepartureProgress> for IdentityFiles {
                 contact_refutes_claim(self.control.raft.contact_age(), claim_age);
         }
 
-        if let Some(reason) = confirmed_reason(self, progress.is_claim_refuted) {
+        if let Some(reason) = confirmed_departure_reason(self, progress.is_claim_refuted) {
             let reason = self.control.departure_reason.get_or_init(|| reason);
             match mark_removed(self, reason.clone()).await {
                 Ok(()) => {

@@ -240,7 +240,7 @@ impl Access {
         let state = self.control.state();
         // Refuse a token that is limited to certain buckets or keys, because event streams are not
         // filtered by bucket or key.
-        !caller.is_limited()
+        !caller.has_restricted_access()
             && self.control.check_membership().is_ok()
             && credential
                 .scopes(&state, WallTime::now().as_millis())

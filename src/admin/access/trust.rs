@@ -365,8 +365,8 @@ impl TrustService {
         let (
             current_authority,
             PeerCredentials {
-                authority: authority_pem,
-                certificate: certificate_pem,
+                ca_certificates: authority_pem,
+                certificate_chain: certificate_pem,
                 key: key_pem,
             },
         ) = read_task.await?;

@@ -52,17 +52,18 @@ pub enum ReleaseError {
     Damaged(#[source] io::Error),
     #[error("{name} is for another kind of machine; here the name ends in {TARGET}")]
     OtherTarget { name: String },
-    #[error("release {release} is not taken: its signature is of no key that this machine trusts")]
-    Untrusted { release: String },
+    #[error("release {version} is not taken: its signature is of no key that this machine trusts")]
+    Untrusted { version: String },
     #[error(
-        "release {release} is not taken: it is not signed, or it was unpacked and packed again, which removes \
+        "release {version} is not taken: it is not signed, or it was unpacked and packed again, which removes \
          the signature; use the vendor's own file"
     )]
-    Unsigned { release: String },
-    #[error("release {release} is not taken: {source}")]
-    Unverifiable { release: String, source: io::Error },
+    Unsigned { version: String },
+    #[error("release {version} is not taken: {source}")]
+    Unverifiable { version: String, source: io::Error },
     #[error("the release could not be unpacked: {0}")]
     Unpack(#[source] io::Error),
+    /// `release` is the file's version, and `expected` is the version that was offered.
     #[error("the file is release {release}, but it was offered as {expected}")]
     VersionMismatch { release: String, expected: String },
 }
@@ -100,11 +101,11 @@ pub fn unpack(
     }
 
     let top_dir_name = read_top_directory_name(upload)?;
-    let release = parse_release_version(&top_dir_name)?;
+    let version = parse_release_version(&top_dir_name)?;
     let file_name = format!("{top_dir_name}.tar.gz");
     let path = directory.join(&file_name);
     fs::rename(upload, &path).map_err(ReleaseError::Unpack)?;
-    check_signature(&path, &file_name, keys, &release)?;
+    check_signature(&path, &file_name, keys, &version)?;
 
     let extract_result = Extract::from_source(&path)
         .extract_file(directory, Path::new(&top_dir_name).join("ringfort"));
@@ -125,21 +126,21 @@ pub fn unpack(
             .and_then(|file| file.sync_all())
             .map_err(ReleaseError::Unpack)?;
     }
-    Ok(release)
+    Ok(version)
 }
 
 fn check_signature(
     path: &Path,
     file_name: &str,
     keys: &[VerifyingKey],
-    release: &str,
+    version: &str,
 ) -> Result<(), ReleaseError> {
-    let release = release.to_owned();
+    let version = version.to_owned();
     match File::open(path).and_then(|file| signature::verify(file, keys, file_name.as_bytes())) {
         Ok(SignatureStatus::Trusted) => Ok(()),
-        Ok(SignatureStatus::Untrusted) => Err(ReleaseError::Untrusted { release }),
-        Ok(SignatureStatus::Missing) => Err(ReleaseError::Unsigned { release }),
-        Err(source) => Err(ReleaseError::Unverifiable { release, source }),
+        Ok(SignatureStatus::Untrusted) => Err(ReleaseError::Untrusted { version }),
+        Ok(SignatureStatus::Missing) => Err(ReleaseError::Unsigned { version }),
+        Err(source) => Err(ReleaseError::Unverifiable { version, source }),
     }
 }
 
@@ -198,7 +199,7 @@ fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
 /// build.
 fn parse_release_version(name: &str) -> Result<String, ReleaseError> {
     let version_and_target = name.trim_start_matches("ringfort-");
-    let Some(release) = version_and_target
+    let Some(version) = version_and_target
         .strip_suffix(TARGET)
         .and_then(|prefix| prefix.strip_suffix('-'))
     else {
@@ -206,8 +207,8 @@ fn parse_release_version(name: &str) -> Result<String, ReleaseError> {
             name: name.to_owned(),
         });
     };
-    if release::is_valid(release) {
-        Ok(release.to_owned())
+    if release::is_valid(version) {
+        Ok(version.to_owned())
     } else {
         Err(ReleaseError::NotARelease)
     }

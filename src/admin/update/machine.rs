@@ -37,7 +37,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::cluster::status::are_all_partitions_synced;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::program::WORKER_OF_VAR;
+use ringfort_runtime::program::SUPERVISOR_ID_VAR;
 use ringfort_runtime::telemetry::Operation;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{procfs, worker};
@@ -69,7 +69,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long the new program may take to read the configuration and the Raft log.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum length of the error message from a failed preflight check.
-const REASON_BYTES_MAX: usize = 500;
+const PREFLIGHT_ERROR_BYTES_MAX: usize = 500;
 
 /// Returns a lower bound on the time since an upgrade started. An overestimate, for example after a
 /// clock jump, would close the rollback window early, and that cannot be undone.
@@ -82,7 +82,7 @@ fn upgrade_age(
     now_ms: u64,
     uptime: Duration,
 ) -> Duration {
-    if dates::is_too_early(started_at_ms) || dates::is_future(started_at_ms, now_ms) {
+    if dates::is_too_early(started_at_ms) || dates::is_too_far_ahead(started_at_ms, now_ms) {
         return uptime;
     }
     Duration::from_millis(
@@ -162,7 +162,7 @@ impl UpgradeService {
 
         let data_dir = self.disk.dir().to_owned();
         let (current_rollout, digest_cache) = (rollout.clone(), self.digest_cache.clone());
-        let read_slots = move || {
+        let read_release_state = move || {
             let launcher_version = launcher_release(&data_dir);
             let has_release = digest_cache
                 .has_release(&data_dir, &current_rollout)
@@ -175,7 +175,7 @@ impl UpgradeService {
             ))
         };
         let (slots, has_release, previous_release) =
-            worker::run_blocking("reading which release runs", read_slots).await?;
+            worker::run_blocking("reading which release runs", read_release_state).await?;
 
         let has_previous_release = previous_release.is_some();
         // Record the rollback target in the slots' state file. Skip this during probation
@@ -251,7 +251,7 @@ impl UpgradeService {
                 // running release can no longer be rolled back (`has_settled`), which is the case
                 // once a new upgrade has started.
                 let launcher_version = if state.upgrade.has_settled(release::own()) {
-                    self.program.take_over_launcher().await?
+                    self.program.request_launcher_takeover().await?
                 } else {
                     let data_dir = self.disk.dir().to_owned();
                     worker::run_blocking("reading which release runs", move || {
@@ -581,7 +581,7 @@ impl UpgradeService {
         command
             .args(std::env::args_os().skip(1))
             .env(PREFLIGHT_VAR, release)
-            .env_remove(WORKER_OF_VAR);
+            .env_remove(SUPERVISOR_ID_VAR);
         command.env(LAUNCHER_RELEASE_VAR, launcher_version);
         command
             .stdin(Stdio::null())
@@ -598,7 +598,7 @@ impl UpgradeService {
         let stderr_text = String::from_utf8_lossy(&output.stderr);
         let last_line = stderr_text.lines().last().unwrap_or_default();
         let last_line = last_line
-            .get(..last_line.floor_char_boundary(REASON_BYTES_MAX))
+            .get(..last_line.floor_char_boundary(PREFLIGHT_ERROR_BYTES_MAX))
             .unwrap_or(last_line);
         Err(if last_line.is_empty() {
             PreflightError::Exited {

@@ -134,7 +134,7 @@ impl InstalledProgram {
     }
 
     async fn try_upgrade(&self) -> Result<Option<OutdatedPart>, NodeError> {
-        let launcher_version = self.take_over_launcher().await?;
+        let launcher_version = self.request_launcher_takeover().await?;
         if release::is_newer(release::own(), &launcher_version) {
             return Ok(Some(OutdatedPart::Launcher {
                 release: launcher_version,
@@ -155,7 +155,7 @@ impl InstalledProgram {
 
     /// Requests a takeover by this release's launcher. Returns the version of the launcher that
     /// runs afterwards. Call this only after this release has settled.
-    pub(super) async fn take_over_launcher(&self) -> Result<String, NodeError> {
+    pub(super) async fn request_launcher_takeover(&self) -> Result<String, NodeError> {
         // Wait until this release's probation, its trial period on this machine, has ended. If the
         // machine joined after the upgrade, a settled release can still be on probation.
         let is_on_probation = |data_dir: &Path| {
@@ -278,7 +278,7 @@ impl InstalledProgram {
     }
 }
 
-fn io_error(source: io::Error) -> NodeError {
+fn upgrade_io_error(source: io::Error) -> NodeError {
     NodeError::Io {
         operation: UPGRADE_ACTIVITY,
         source,
@@ -339,8 +339,11 @@ async fn query_release(program: &Path) -> Result<String, NodeError> {
         .kill_on_drop(true);
     let output = timeout(INSTALL_TIMEOUT, command.output())
         .await
-        .map_err(|elapsed| io_error(elapsed.into()))?;
+        .map_err(|elapsed| upgrade_io_error(elapsed.into()))?;
 
-    let version = serde_json::from_slice::<VersionOutput>(&output.map_err(io_error)?.stdout);
-    Ok(version.map_err(|error| io_error(error.into()))?.release)
+    let version =
+        serde_json::from_slice::<VersionOutput>(&output.map_err(upgrade_io_error)?.stdout);
+    Ok(version
+        .map_err(|error| upgrade_io_error(error.into()))?
+        .release)
 }

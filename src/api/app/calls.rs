@@ -152,7 +152,7 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             ))
             .await;
             return match result {
-                Err(problem) if !is_read => served::after_handler_ran(problem).into_response(),
+                Err(problem) if !is_read => served::with_unknown_outcome(problem).into_response(),
                 result => result.into_response(),
             };
         }

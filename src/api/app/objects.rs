@@ -177,9 +177,9 @@ async fn call_method(
 async fn run_timer_handler(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    JsonBody(name): JsonBody<ObjectName>,
+    JsonBody(object_name): JsonBody<ObjectName>,
 ) -> Result<Response, Problem> {
-    Ok(run_object_turn(node, caller, name, Trigger::Wake, None).await)
+    Ok(run_object_turn(node, caller, object_name, Trigger::Wake, None).await)
 }
 
 /// Runs one turn of the object. `job` is set if the app calls the object while it processes a queue

@@ -75,7 +75,7 @@ pub(super) async fn respond(
 
 /// Rewrites an error of [`respond`] for a request that is not read-only. The app's handler has
 /// already run and may have written data, so the error must report the outcome as unknown.
-pub(super) fn after_handler_ran(problem: Problem) -> Problem {
+pub(super) fn with_unknown_outcome(problem: Problem) -> Problem {
     let detail = format!(
         "the app has handled the request, but its stream or file cannot be sent: {}",
         problem.code

@@ -159,7 +159,7 @@ impl FileRequest {
 
         parse_if_match(&self.headers)
             .check(Some(&version))
-            .map_err(files::refusal_to_error)?;
+            .map_err(files::convert_edit_error)?;
 
         let etag = version.etag();
         let size = version.size;

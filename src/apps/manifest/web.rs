@@ -154,11 +154,13 @@ impl Manifest {
 /// Checks whether switching from the manifest `current` to `next` would open a path to anonymous
 /// visitors or to devices. If so, returns a phrase such as "makes `/app/x` public again".
 pub(crate) fn describe_reopened_path(current: &Manifest, next: &Manifest) -> Option<String> {
-    let is_public = |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
-    let newly_public_path = next
-        .web
-        .as_ref()
-        .and_then(|web| web.public_paths.iter().find(|entry| !is_public(entry)));
+    let is_currently_public =
+        |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
+    let newly_public_path = next.web.as_ref().and_then(|web| {
+        web.public_paths
+            .iter()
+            .find(|entry| !is_currently_public(entry))
+    });
     match (
         newly_public_path,
         paths_opened_to_devices(current, next).first(),

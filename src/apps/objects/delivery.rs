@@ -142,7 +142,7 @@ impl Objects {
             bucket,
             key,
             value,
-            job_options: job,
+            job_options: put_job_options,
             ..
         } = put;
         let manifest = &object.package.manifest;
@@ -157,7 +157,7 @@ impl Objects {
                 .site_app_state
                 .writable_buckets
                 .contains(bucket)
-        } else if job.is_some() {
+        } else if put_job_options.is_some() {
             manifest.is_queue(bucket)
         } else {
             manifest.allows_object_puts(bucket)
@@ -170,7 +170,7 @@ impl Objects {
         self.control.view().check_not_restoring(bucket)?;
 
         let (content_type, body) = content_type_and_body(value)?;
-        if let Some(job_options) = job {
+        if let Some(job_options) = put_job_options {
             let idempotency_key = format!("object {key}");
             let enqueue = self.job_queues.put(
                 bucket,

@@ -54,7 +54,7 @@ impl Objects {
         // All objects of a class share one bucket, so a placeholder id is enough to find it.
         let bucket = self.resolve(class, "-")?.bucket_name;
         let range_with_prefix = |prefix: &str| forward_range(prefix, after_id);
-        let (keys, cursor_key) = match search {
+        let (listed_keys, cursor_key) = match search {
             IdSearch::Prefix(prefix) => {
                 let page = self
                     .kv
@@ -75,7 +75,7 @@ impl Objects {
             }
         };
 
-        let mut objects = join_all(keys.iter().map(|entry| async move {
+        let mut objects = join_all(listed_keys.iter().map(|entry| async move {
             let id = String::from_utf8_lossy(&entry.key).into_owned();
             ListedObject {
                 row: self.read_stored_row(class, &id).await,

@@ -43,7 +43,8 @@ use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
 /// The maximum number of concurrent calls in one process. It is twice the limit on the calls that
-/// may wait for a single stored object (an instance of one of the app's classes).
+/// may wait for a single stored object (`objects::WAITING_CALLS_MAX`), so that one busy object
+/// cannot take all slots. A stored object is an instance of one of the app's classes.
 const OPEN_CALLS_MAX: usize = 512;
 /// The maximum number of nested requests that one process may have in flight: the sum of the
 /// engine's limits for each kind of request.
@@ -65,12 +66,15 @@ const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK_INTERVAL.as_secs() +
 const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU_MAX.as_secs() / TICK_INTERVAL.as_secs();
 const DRAIN_TIMEOUT: Duration = CALL_TIMEOUT.saturating_add(TICK_INTERVAL);
 
+/// A running engine process, with its socket and its open calls.
 pub(crate) struct Process {
     version: Arc<Version>,
     role: Role,
     child: Child,
     socket: UnixStream,
+    /// The bytes read from the socket that have not been parsed yet.
     input: Vec<u8>,
+    /// The encoded messages to the process.
     output: Vec<u8>,
     /// How much of `output` has been written to the socket.
     written_bytes: usize,
@@ -91,7 +95,7 @@ pub(crate) struct Process {
     secret_mask: SecretMask,
     /// Whether a job in this process has been cancelled, or is about to be. That job may leave
     /// memory allocated or a lock held, so new jobs are sent to a new process.
-    has_cancelled_job: bool,
+    needs_replacement: bool,
     /// Whether the process may be replaced now. This is false while too many replaced processes are
     /// still finishing their jobs.
     is_replaceable: bool,
@@ -121,7 +125,7 @@ struct OpenCall {
     /// them.
     unrefused_write_count: u64,
     /// The number of the call's requests to external servers that have no response yet.
-    pending_server_requests: u32,
+    pending_external_request_count: u32,
     dependency_failure: Option<DependencyFailure>,
     /// Whether this call is a job that was abandoned at the time of the last tick. If so, the next
     /// tick cancels it. The job thus has at least one tick interval to clean up.
@@ -191,7 +195,7 @@ impl Process {
             sent_clock_offset_ms: 0,
             secrets: SecretValues::default(),
             secret_mask: SecretMask::default(),
-            has_cancelled_job: false,
+            needs_replacement: false,
             is_replaceable: true,
             dependency_failures: VecDeque::new(),
             native_stack: None,
@@ -216,7 +220,7 @@ impl Process {
     ) -> bool {
         while self.phase == ProcessPhase::Serving {
             self.is_replaceable = is_replaceable();
-            if self.has_cancelled_job && self.is_replaceable {
+            if self.needs_replacement && self.is_replaceable {
                 break;
             }
             if let Err(failure) = self.handle_next_event(Some(queue)).await {
@@ -351,7 +355,7 @@ impl Process {
                     open_call.call.reply_sender.is_closed(),
                 ) {
                     wire::write_frame(&mut self.output, &ToEngine::Cancel { call: call_number });
-                    self.has_cancelled_job = true;
+                    self.needs_replacement = true;
                 }
             }
             wire::write_frame(&mut self.output, &ToEngine::Ping);
@@ -405,13 +409,13 @@ impl Process {
                 .values()
                 .any(|open_call| open_call.call.reply_sender.is_closed())
         {
-            self.has_cancelled_job = true;
+            self.needs_replacement = true;
             return self.version.requeue(call);
         }
 
         // Mark the jobs that share this process, because they can delay each other. It is enough to
         // mark the new job and the latest open job, because the older jobs are already marked.
-        if self.has_cancelled_job || !self.open_calls.is_empty() {
+        if self.needs_replacement || !self.open_calls.is_empty() {
             let latest_open_call = self
                 .open_calls
                 .last_key_value()
@@ -443,7 +447,7 @@ impl Process {
                 call,
                 may_have_written: false,
                 unrefused_write_count: 0,
-                pending_server_requests: 0,
+                pending_external_request_count: 0,
                 dependency_failure: None,
                 was_abandoned_at_last_tick: false,
             },
@@ -475,7 +479,8 @@ impl Process {
     }
 
     /// Records that a call has read a secret that the manifest declares, but no admin has set. This
-    /// is not the app's fault, so it causes no rollback and uses up none of a job's attempts.
+    /// is not the app's fault, so it does not count towards rolling back this version of the app,
+    /// and uses up none of a job's attempts.
     fn handle_missing_secret(&mut self, call_number: u64, name: &str) {
         let is_declared = self.version.package.manifest.secrets.contains_key(name);
         if is_declared && let Some(open_call) = self.open_calls.get_mut(&call_number) {
@@ -518,7 +523,7 @@ impl Process {
             is_to_external_server,
         } = nested_request;
         if let Some(open_call) = self.open_calls.get_mut(&call_number) {
-            open_call.pending_server_requests -= u32::from(is_to_external_server);
+            open_call.pending_external_request_count -= u32::from(is_to_external_server);
         }
 
         if let Some(failure) = DependencyFailure::from_response(response) {
@@ -649,7 +654,7 @@ impl Process {
                     is_write: method != "GET",
                     is_to_external_server,
                 };
-                open_call.pending_server_requests += u32::from(is_to_external_server);
+                open_call.pending_external_request_count += u32::from(is_to_external_server);
                 open_call.may_have_written |= nested_request.is_write;
                 open_call.unrefused_write_count += u64::from(nested_request.is_write);
                 let response =
@@ -669,11 +674,11 @@ impl Process {
         let Some(open_call) = self.open_calls.remove(&call_number) else {
             return;
         };
-        let can_defer = self.role == Role::Tasks
+        let is_safe_to_retry = self.role == Role::Tasks
             && open_call.refusal_status().is_some()
             && open_call.unrefused_write_count == 0;
         let outcome = outcome.map_err(|error| {
-            if can_defer {
+            if is_safe_to_retry {
                 CallError::RetryNeeded
             } else {
                 error

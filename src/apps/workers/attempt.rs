@@ -101,9 +101,9 @@ impl Workers {
         // job. The second check is needed because other jobs may keep that process busy beyond the
         // deadline.
         let new_work = |attempt: &Arc<JobAttempt>, start_within_ms: u64| {
-            let start_by = time::system_clock_ms().saturating_add(start_within_ms);
+            let start_by_ms = time::system_clock_ms().saturating_add(start_within_ms);
             let input =
-                format!(r#"{{"export":"{export}","start_by":{start_by},"job":{job_json}}}"#);
+                format!(r#"{{"export":"{export}","start_by":{start_by_ms},"job":{job_json}}}"#);
             Work::Job {
                 role: Role::QueueWorkers,
                 export: export.clone(),

@@ -166,7 +166,7 @@ struct Candidate<'b> {
 /// Restricts the backups that a restore may use. If `place` is `None`, both places are searched. If
 /// `cluster` is `None`, `choose_cluster` picks the cluster.
 #[derive(Debug, Clone, Default)]
-pub struct Origin {
+pub struct BackupSelector {
     pub place: Option<BackupPlace>,
     pub cluster: Option<String>,
 }
@@ -183,7 +183,7 @@ impl Base {
         self.file.name.ends_with(ENCRYPTED_SUFFIX)
     }
 
-    fn name_ms(&self) -> u64 {
+    fn file_name_ms(&self) -> u64 {
         backup::parse_start_ms(&self.file.name).unwrap_or(0)
     }
 
@@ -297,7 +297,7 @@ impl Backups {
                 });
                 let is_own = |base: &Base| {
                     backup::without_encrypted_suffix(&base.file.name)
-                        == backup::file_name(&identity.name, base.name_ms())
+                        == backup::file_name(&identity.name, base.file_name_ms())
                 };
                 bases.filter(is_own).collect()
             }
@@ -347,7 +347,7 @@ impl Backups {
             sort::by_key(&mut machines, |machine| {
                 machine.node != self.cluster.identity.node
             });
-            let mut names = BTreeSet::new();
+            let mut seen_file_names = BTreeSet::new();
             for MachineBases {
                 node,
                 bases: files,
@@ -357,7 +357,7 @@ impl Backups {
                 notes.extend(failure);
                 let new_files = files
                     .into_iter()
-                    .filter(|file| names.insert(file.name.clone()));
+                    .filter(|file| seen_file_names.insert(file.name.clone()));
                 bases.extend(new_files.map(|file| Base {
                     location: Location::Machine(node),
                     file,
@@ -371,7 +371,7 @@ impl Backups {
             }
         }
 
-        sort::by_key(&mut bases, |base| std::cmp::Reverse(base.name_ms()));
+        sort::by_key(&mut bases, |base| std::cmp::Reverse(base.file_name_ms()));
         let mut groups = BTreeMap::<_, Vec<_>>::new();
         for base in bases {
             groups
@@ -416,7 +416,7 @@ impl Backups {
                 self.list_local_chain(name).await?
             }
             Location::Machine(node) => {
-                let unreadable = |why: &dyn std::fmt::Display| {
+                let to_listing_error = |why: &dyn std::fmt::Display| {
                     NodeError::Unprocessable(format!(
                         "the increments of {name} cannot be listed: {why}"
                     ))
@@ -426,8 +426,8 @@ impl Backups {
                     .cluster
                     .query_peer(*node, query, DIAGNOSIS_TIMEOUT)
                     .await;
-                serde_json::from_slice(&json.map_err(|why| unreadable(&why))?.0)
-                    .map_err(|why| unreadable(&why))?
+                serde_json::from_slice(&json.map_err(|why| to_listing_error(&why))?.0)
+                    .map_err(|why| to_listing_error(&why))?
             }
         };
         Ok(ChainFiles::parse(&listing))
@@ -451,7 +451,7 @@ impl Backups {
         let (groups, mut notes) = self.all_bases(None).await;
         let mut spans = Vec::new();
         for ((cluster, place), bases) in groups {
-            let span = match self.span_of(&bases).await {
+            let span = match self.restorable_span_of(&bases).await {
                 Ok(Some(span)) => span,
                 Ok(None) => continue,
                 Err(error) => {
@@ -460,8 +460,8 @@ impl Backups {
                 }
             };
 
-            let holes = self.holes_among(&bases).unwrap_or_default();
-            for (from_ms, until_ms) in history::periods_between(&holes, span) {
+            let holes = self.unrestorable_periods(&bases).unwrap_or_default();
+            for (from_ms, until_ms) in history::periods_outside_holes(&holes, span) {
                 spans.push(RestorableSpan {
                     place,
                     cluster: cluster.clone(),
@@ -477,7 +477,7 @@ impl Backups {
     /// The periods that the chains of `bases` cannot restore. `bases` must hold all bases of one
     /// cluster in one place. Returns `None` if no backup history is recorded for them, as for the
     /// bases of another cluster.
-    fn holes_among(&self, bases: &[Base]) -> Option<Vec<Range<u64>>> {
+    fn unrestorable_periods(&self, bases: &[Base]) -> Option<Vec<Range<u64>>> {
         let base = bases.first()?;
         if base.file.cluster != self.cluster.identity.cluster.to_string() {
             return None;
@@ -498,14 +498,14 @@ impl Backups {
     ///
     /// True if the backup history has no hole at `at_ms`. Without a history, true if `at_ms` is
     /// about now or later.
-    fn is_in_newest_epoch(&self, bases: &[Base], at_ms: u64) -> bool {
-        match self.holes_among(bases) {
+    fn should_prefer_newest_epoch(&self, bases: &[Base], at_ms: u64) -> bool {
+        match self.unrestorable_periods(bases) {
             Some(holes) => !holes.iter().any(|hole| hole.contains(&at_ms)),
             None => at_ms + NAME_TIME_SLACK_MS >= self.cluster.latest_time_ms(),
         }
     }
 
-    async fn span_of(&self, bases: &[Base]) -> Result<Option<(u64, u64)>, NodeError> {
+    async fn restorable_span_of(&self, bases: &[Base]) -> Result<Option<(u64, u64)>, NodeError> {
         let Some((newest_base, newest_chain)) = self.first_chain(bases.iter()).await? else {
             return Ok(None);
         };
@@ -542,7 +542,7 @@ impl Backups {
     pub(crate) async fn find_restore_point(
         &self,
         at_ms: u64,
-        origin: &Origin,
+        origin: &BackupSelector,
         is_whole_restore: bool,
     ) -> Result<RestorePoint, NodeError> {
         // Read the tips before listing the files. In the opposite order, an increment written in
@@ -578,7 +578,8 @@ impl Backups {
             return Err(Reason::NotFound.because(why).into());
         };
 
-        let is_closer = |base: &&Base| best.moment_ms < base.name_ms() && base.name_ms() <= at_ms;
+        let is_closer =
+            |base: &&Base| best.moment_ms < base.file_name_ms() && base.file_name_ms() <= at_ms;
         if let Some(base) = chainless_bases.into_iter().find(is_closer)
             && !best.is_active
         {
@@ -611,17 +612,17 @@ impl Backups {
         chainless_bases: &mut Vec<&'b Base>,
     ) -> Result<Option<Candidate<'b>>, NodeError> {
         let latest_name_ms = at_ms.saturating_add(NAME_TIME_SLACK_MS);
-        let prefers_newest_epoch = self.is_in_newest_epoch(bases, at_ms);
+        let prefers_newest_epoch = self.should_prefer_newest_epoch(bases, at_ms);
         let mut candidates = Vec::new();
         for base in bases {
-            if base.name_ms() > latest_name_ms {
+            if base.file_name_ms() > latest_name_ms {
                 continue;
             }
             let Some(chain) = self.list_chain(base).await? else {
                 chainless_bases.push(base);
                 continue;
             };
-            let Some(listed_ms) = chain.moment_until(at_ms) else {
+            let Some(listed_moment_ms) = chain.newest_snapshot_until(at_ms) else {
                 continue;
             };
 
@@ -632,7 +633,7 @@ impl Backups {
             let tip_ms = tip
                 .map(|tip| tip.newest_ms)
                 .filter(|tip_ms| *tip_ms <= at_ms);
-            let moment_ms = listed_ms.max(tip_ms.unwrap_or(0));
+            let moment_ms = listed_moment_ms.max(tip_ms.unwrap_or(0));
             let candidate = Candidate {
                 base,
                 moment_ms,
@@ -669,7 +670,7 @@ impl Backups {
     fn choose_cluster(
         &self,
         clusters: BTreeSet<&String>,
-        origin: &Origin,
+        origin: &BackupSelector,
         is_whole_restore: bool,
     ) -> Result<String, NodeError> {
         if let Some(cluster) = &origin.cluster {

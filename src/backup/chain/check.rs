@@ -29,12 +29,12 @@ const ALARM_DURATION: Duration = Duration::from_hours(24);
 
 /// The progress of the checks, for each backup destination.
 #[derive(Default)]
-pub struct CheckProgress(BTreeMap<Destination, Checked>);
+pub struct CheckProgress(BTreeMap<Destination, DestinationProgress>);
 
-struct Checked {
+struct DestinationProgress {
     /// The files of the active chain up to this time are verified.
-    files_until_ms: u64,
-    /// The base of the chain to which `files_until_ms` applies. `None` before the first check.
+    verified_until_ms: u64,
+    /// The base of the chain to which `verified_until_ms` applies. `None` before the first check.
     base_name: Option<String>,
     last_round_ms: u64,
 }
@@ -96,7 +96,7 @@ impl Backups {
     async fn check_destination(
         self: &Arc<Self>,
         destination: Destination,
-        checked: &mut Checked,
+        checked: &mut DestinationProgress,
     ) -> Result<(), NodeError> {
         let state = self.control.state();
         let active_chain = state.sections.backup_chains.active(destination);
@@ -105,13 +105,14 @@ impl Backups {
             .map(|(_, _, tip)| tip);
 
         let interval = self.configuration.current().backup_interval;
-        let (period, has_chains) = match destination {
+        let (period, allows_full_check) = match destination {
             Destination::Directory => (interval, true),
             Destination::S3 => (interval * S3_INTERVALS_PER_FULL_CHECK, own_tip.is_some()),
         };
         let now_ms = self.cluster.latest_time_ms();
         let period_of = |at_ms: u64| at_ms.checked_div(time::millis(period));
-        let is_full_check = has_chains && period_of(now_ms) != period_of(checked.last_round_ms);
+        let is_full_check =
+            allows_full_check && period_of(now_ms) != period_of(checked.last_round_ms);
 
         if own_tip.is_some_and(|tip| {
             checked
@@ -119,27 +120,27 @@ impl Backups {
                 .as_ref()
                 .is_some_and(|name| *name != tip.base_name)
         }) {
-            checked.files_until_ms = 0;
+            checked.verified_until_ms = 0;
         }
-        let has_new_files = own_tip.is_some_and(|tip| tip.newest_ms > checked.files_until_ms);
+        let has_new_files = own_tip.is_some_and(|tip| tip.newest_ms > checked.verified_until_ms);
         if is_full_check || has_new_files {
             let since_ms = if is_full_check {
                 0
             } else {
-                checked.files_until_ms
+                checked.verified_until_ms
             };
             let bases = self.own_bases(destination).await?;
             if let Some(tip) = own_tip {
                 self.check_active_chain(&bases, destination, tip, since_ms)
                     .await?;
-                checked.files_until_ms = tip.newest_ms;
+                checked.verified_until_ms = tip.newest_ms;
                 checked.base_name = Some(tip.base_name.clone());
             }
 
-            let is_older = |base: &&Base| {
+            let is_inactive_and_due = |base: &&Base| {
                 is_full_check && own_tip.is_none_or(|tip| tip.base_name != base.file.name)
             };
-            for base in Vec::from_iter(bases.iter().filter(is_older)) {
+            for base in Vec::from_iter(bases.iter().filter(is_inactive_and_due)) {
                 self.check_chain(base, None, 0).await?;
             }
         }
@@ -205,8 +206,10 @@ impl Backups {
             return Ok(false);
         };
         let destination = base.place().destination();
-        let listed_ms = chain.moment_until(u64::MAX).unwrap_or(chain.base_ms);
-        let newest_ms = newest_ms.unwrap_or(listed_ms);
+        let newest_listed_ms = chain
+            .newest_snapshot_until(u64::MAX)
+            .unwrap_or(chain.base_ms);
+        let newest_ms = newest_ms.unwrap_or(newest_listed_ms);
 
         let fault = match base.files_for(&chain, newest_ms) {
             Ok(files) => self.first_damaged_file(base, &files, since_ms).await?,
@@ -277,11 +280,13 @@ impl Worker<CheckProgress> for Backups {
             // After a restart, assume that the previous process verified all files that are older
             // than one round.
             let now_ms = self.cluster.latest_time_ms();
-            let checked = progress.entry(destination).or_insert_with(|| Checked {
-                files_until_ms: now_ms.saturating_sub(time::millis(round_interval)),
-                base_name: None,
-                last_round_ms: now_ms,
-            });
+            let checked = progress
+                .entry(destination)
+                .or_insert_with(|| DestinationProgress {
+                    verified_until_ms: now_ms.saturating_sub(time::millis(round_interval)),
+                    base_name: None,
+                    last_round_ms: now_ms,
+                });
 
             if self.chain_settings_digest(destination).is_some()
                 && let Err(error) = Box::pin(self.check_destination(destination, checked)).await

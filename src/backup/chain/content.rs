@@ -33,7 +33,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::export;
 use ringfort_transfer::import::exported::{self, JsonWhitespace};
 
-/// The number of entries at which `Saved::files` is cleared. It is checked once per batch of files.
+/// The number of entries at which `SavedContent::files` is cleared. It is checked once per batch of
+/// files.
 const REMEMBERED_FILES_MAX: usize = 4096;
 /// Records with strong (linearizable) fields are read this many at a time, because each may be
 /// large.
@@ -94,7 +95,7 @@ impl Definitions {
 /// A record of what this node's previous increments have saved, so that nothing is saved twice.
 /// Losing the record only makes the next increments larger.
 #[derive(Default)]
-pub(super) struct Saved {
+pub(super) struct SavedContent {
     part_digests: BTreeMap<Part, u64>,
     /// The upload that was last saved for each file. A changed row need not mean new content,
     /// because the row also changes when an upload begins or is cleaned up.
@@ -102,11 +103,11 @@ pub(super) struct Saved {
 }
 
 /// How the changed keys of a stored bucket are saved.
-enum Role<'s> {
+enum BucketRole<'s> {
     /// As values of the given bucket, in the given section of its backup.
     Values(&'s str, &'s Bucket, Section),
     /// As whole records of a `map` bucket, joined with their separately stored strong fields.
-    Joined(&'s str, &'s Bucket),
+    JoinedRecords(&'s str, &'s Bucket),
     Files(&'s str),
     /// As the undelivered changes of sinks.
     ChangeLog,
@@ -119,21 +120,31 @@ fn roles<'s>(
     state: &'s State,
     buckets: &'s [PlannedBucket],
     tip: &Tip,
-) -> BTreeMap<BucketId, Role<'s>> {
+) -> BTreeMap<BucketId, BucketRole<'s>> {
     let mut roles = BTreeMap::new();
     for PlannedBucket { header, bucket, .. } in buckets {
-        let name = header.name.as_str();
-        roles.extend(state.change_log_id(name).map(|log| (log, Role::ChangeLog)));
+        let bucket_name = header.name.as_str();
+        roles.extend(
+            state
+                .change_log_id(bucket_name)
+                .map(|log| (log, BucketRole::ChangeLog)),
+        );
         if header.omits_values || !tip.buckets.contains(&bucket.id) {
             continue;
         }
 
         if bucket.definition.kind == Kind::File {
-            roles.insert(bucket.id, Role::Files(name));
+            roles.insert(bucket.id, BucketRole::Files(bucket_name));
         } else if let Some((_, strong_bucket)) = state.strong_fields(bucket.id) {
-            roles.extend([bucket.id, strong_bucket.id].map(|id| (id, Role::Joined(name, bucket))));
+            roles.extend(
+                [bucket.id, strong_bucket.id]
+                    .map(|id| (id, BucketRole::JoinedRecords(bucket_name, bucket))),
+            );
         } else {
-            roles.insert(bucket.id, Role::Values(name, bucket, Section::Values));
+            roles.insert(
+                bucket.id,
+                BucketRole::Values(bucket_name, bucket, Section::Values),
+            );
         }
 
         let companions = [
@@ -144,7 +155,9 @@ fn roles<'s>(
             (state.archives_bucket_of(bucket.id), Section::Archives),
         ];
         for (companion, section) in companions {
-            roles.extend(companion.map(|it| (it.id, Role::Values(name, bucket, section))));
+            roles.extend(
+                companion.map(|it| (it.id, BucketRole::Values(bucket_name, bucket, section))),
+            );
         }
     }
     roles
@@ -156,7 +169,7 @@ pub(super) struct Content<'c> {
     pub snapshot: &'c Arc<Snapshot>,
     pub at_ms: u64,
     pub output: BucketOutput<'c>,
-    pub saved: &'c mut Saved,
+    pub saved: &'c mut SavedContent,
     /// `None` only while a blocking thread has it.
     pub writer: Option<Writer>,
     pub lines: Lines,
@@ -168,27 +181,28 @@ pub(super) struct Lines {
     text: Vec<u8>,
     /// The bucket and section that value lines belong to.
     section: Option<(BucketId, Section)>,
+    /// For each bucket id, the newest timestamp among the values added so far.
     highest_ms: BTreeMap<u32, u64>,
     has_begun: bool,
 }
 
 impl Lines {
-    fn record(&mut self, record: &Record) -> Result<(), NodeError> {
+    fn add_record(&mut self, record: &Record) -> Result<(), NodeError> {
         format::append_line(&mut self.text, record).map_err(backup_io_error)
     }
 
-    fn enter(&mut self, bucket: BucketId, section: Section) -> Result<(), NodeError> {
+    fn enter_section(&mut self, bucket: BucketId, section: Section) -> Result<(), NodeError> {
         if self.section.replace((bucket, section)) == Some((bucket, section)) {
             return Ok(());
         }
-        self.record(&Record::Rows {
+        self.add_record(&Record::Rows {
             bucket: bucket.0,
             section,
         })
     }
 
     /// Adds the live values of a key, or its deletion.
-    fn value(&mut self, key: &Key, object: &Object, at_ms: u64) -> Result<(), NodeError> {
+    fn add_value(&mut self, key: &Key, object: &Object, at_ms: u64) -> Result<(), NodeError> {
         if let (Some((bucket, Section::Values)), Some(stamp)) =
             (self.section, object.highest_stamp())
         {
@@ -242,14 +256,14 @@ impl Content<'_> {
         {
             for rows in batch.chunk_by(|(left, _), (right, _)| left.bucket() == right.bucket()) {
                 match rows.first().and_then(|(key, _)| roles.get(&key.bucket())) {
-                    Some(Role::Values(name, bucket, section)) => {
+                    Some(BucketRole::Values(name, bucket, section)) => {
                         self.add_values(name, bucket, *section, rows)?
                     }
-                    Some(Role::Joined(name, bucket)) => {
-                        self.add_records(name, bucket, rows, changes).await?
+                    Some(BucketRole::JoinedRecords(name, bucket)) => {
+                        self.add_joined_records(name, bucket, rows, changes).await?
                     }
-                    Some(Role::Files(name)) => Box::pin(self.write_files(name, rows)).await?,
-                    Some(Role::ChangeLog) => self.add_log_rows(rows, changes).await?,
+                    Some(BucketRole::Files(name)) => Box::pin(self.write_files(name, rows)).await?,
+                    Some(BucketRole::ChangeLog) => self.add_log_rows(rows, changes).await?,
                     None => {}
                 }
             }
@@ -260,7 +274,8 @@ impl Content<'_> {
             return Ok(());
         }
         let highest_ms = std::mem::take(&mut self.lines.highest_ms);
-        self.lines.record(&Record::HighestVersions(highest_ms))?;
+        self.lines
+            .add_record(&Record::HighestVersions(highest_ms))?;
         let last_chunk = self
             .take_writer()
             .await?
@@ -273,7 +288,7 @@ impl Content<'_> {
     async fn write_definitions(&mut self, definitions: &Definitions) -> Result<(), NodeError> {
         let state = &self.snapshot.view.state;
         self.lines
-            .record(&Record::Definitions(definitions.record.clone()))?;
+            .add_record(&Record::Definitions(definitions.record.clone()))?;
 
         for (part, digest) in &definitions.part_digests {
             if self.saved.part_digests.get(part) == Some(digest) {
@@ -282,9 +297,9 @@ impl Content<'_> {
             match part {
                 Part::Access => self
                     .lines
-                    .record(&Record::Access(configuration_to_save(state)))?,
+                    .add_record(&Record::Access(configuration_to_save(state)))?,
                 Part::Fleets => manage::backup_lines(state)
-                    .try_for_each(|fleet| self.lines.record(&Record::Fleet(fleet)))?,
+                    .try_for_each(|fleet| self.lines.add_record(&Record::Fleet(fleet)))?,
                 Part::App => {
                     let writer = self.take_writer().await?;
                     self.writer = Some(self.backups.save_app(writer, state).await?);
@@ -302,7 +317,7 @@ impl Content<'_> {
                             .documents
                             .to_backup_line(name, version, documents.sealed_until_ms)
                             .await?;
-                        self.lines.record(&Record::Version(line))?;
+                        self.lines.add_record(&Record::Version(line))?;
                     }
                 }
             }
@@ -344,19 +359,21 @@ impl Content<'_> {
 
     fn add_values(
         &mut self,
-        name: &str,
+        bucket_name: &str,
         bucket: &Bucket,
         section: Section,
         rows: &[(IndexKey, Object)],
     ) -> Result<(), NodeError> {
-        self.lines.enter(bucket.id, section)?;
+        self.lines.enter_section(bucket.id, section)?;
         for (key, object) in rows {
             let key = Key::new(key.user_key().to_vec())?;
-            self.lines.value(&key, object, self.at_ms)?;
+            self.lines.add_value(&key, object, self.at_ms)?;
 
             if section == Section::Values && bucket.definition.kind.is_strong() {
-                for change in saved::outbox_changes(&self.snapshot.view.state, name, &key, object) {
-                    self.lines.record(&Record::Undelivered(change))?;
+                for change in
+                    saved::outbox_changes(&self.snapshot.view.state, bucket_name, &key, object)
+                {
+                    self.lines.add_record(&Record::Undelivered(change))?;
                 }
             }
         }
@@ -365,9 +382,9 @@ impl Content<'_> {
 
     /// Adds records of a `map` bucket with strong fields. Those fields are stored apart from the
     /// others, so this reads both parts of a record even if only one has changed.
-    async fn add_records(
+    async fn add_joined_records(
         &mut self,
-        name: &str,
+        bucket_name: &str,
         bucket: &Bucket,
         rows: &[(IndexKey, Object)],
         changes: &mut Increment,
@@ -395,7 +412,7 @@ impl Content<'_> {
                 (key, record)
             };
             let records: Vec<_> = parts.into_iter().map(join).collect();
-            self.add_values(name, bucket, Section::Values, &records)?;
+            self.add_values(bucket_name, bucket, Section::Values, &records)?;
             self.flush().await?;
         }
         Ok(())
@@ -403,7 +420,7 @@ impl Content<'_> {
 
     async fn write_files(
         &mut self,
-        name: &str,
+        bucket_name: &str,
         rows: &[(IndexKey, Object)],
     ) -> Result<(), NodeError> {
         let files = &self.backups.files;
@@ -425,13 +442,14 @@ impl Content<'_> {
                 continue;
             }
 
-            self.lines.enter(index_key.bucket(), Section::Values)?;
+            self.lines
+                .enter_section(index_key.bucket(), Section::Values)?;
             let Some(version) = version else {
                 format::append_deletion(&mut self.lines.text, &key).map_err(backup_io_error)?;
                 continue;
             };
             let bucket = files
-                .bucket_by_id(name, index_key.bucket())
+                .bucket_by_id(bucket_name, index_key.bucket())
                 .ok_or(NodeError::BucketGone)?;
             let writer = self.take_writer().await?;
             let file = bucket.file(key);
@@ -471,12 +489,12 @@ impl Content<'_> {
                 Some(LogKey::Entry(id)) => {
                     let progress = progress_rows.get(&id.segment.progress_key());
                     for change in saved::undelivered_changes(state, id, object, progress) {
-                        self.lines.record(&Record::Undelivered(change))?;
+                        self.lines.add_record(&Record::Undelivered(change))?;
                     }
                 }
                 Some(LogKey::Progress(segment)) => {
                     self.lines
-                        .record(&Record::Delivered(SavedProgress::new(segment, object)))?;
+                        .add_record(&Record::Delivered(SavedProgress::new(segment, object)))?;
                 }
                 None => {}
             }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use super::content::{Content, Definitions, Lines, Saved};
+use super::content::{Content, Definitions, Lines, SavedContent};
 use crate::format::{INCREMENT_FORMAT, IncrementHeader, Record, Writer};
 use crate::pace::Throttle;
 use crate::progress::{JobStep, Jobs};
@@ -47,21 +47,21 @@ impl Counters {
 
 /// What a worker carries from one increment to the next.
 #[derive(Default)]
-struct History {
+struct WorkerState {
     failure_count: u32,
     retry_at: Option<Instant>,
     /// What this node's increments have already saved, with the chain's id and revision after the
     /// last of them. It is discarded if the chain has changed since.
-    saved: Option<((u64, u64), Saved)>,
+    saved: Option<((u64, u64), SavedContent)>,
 }
 
 /// The state of the worker for the chain in a directory.
 #[derive(Default)]
-pub struct DirectoryIncrements(History);
+pub struct DirectoryIncrements(WorkerState);
 
 /// The state of the worker for the chain in S3.
 #[derive(Default)]
-pub struct S3Increments(History);
+pub struct S3Increments(WorkerState);
 
 /// Whether an error means that a chain's directory cannot take further increments.
 fn is_fatal_for_chain(error: &NodeError) -> bool {
@@ -70,7 +70,11 @@ fn is_fatal_for_chain(error: &NodeError) -> bool {
 }
 
 impl Backups {
-    async fn tend_chains(&self, destination: Destination, history: &mut History) -> Wake {
+    async fn extend_or_end_chains(
+        &self,
+        destination: Destination,
+        worker_state: &mut WorkerState,
+    ) -> Wake {
         let state = self.control.state();
         let mut wake = Wake::ControlChange;
 
@@ -80,14 +84,19 @@ impl Backups {
 
             match chain.next_step(&conditions) {
                 ChainStep::ExtendAt(due_ms) if !state.is_full_restore_unfinished() => {
-                    let retry_delay = history
+                    let retry_delay = worker_state
                         .retry_at
                         .map_or_default(|at| at.saturating_duration_since(time::mono()));
                     let delay = Duration::from_millis(due_ms.saturating_sub(conditions.now_ms))
                         .max(retry_delay);
                     if delay.is_zero() {
-                        Box::pin(self.attempt_increment(id, chain, conditions.interval, history))
-                            .await;
+                        Box::pin(self.attempt_increment(
+                            id,
+                            chain,
+                            conditions.interval,
+                            worker_state,
+                        ))
+                        .await;
                         return Wake::Now;
                     }
                     if delay < WATCH_INTERVAL {
@@ -122,29 +131,29 @@ impl Backups {
         id: u64,
         chain: &Chain,
         interval: Duration,
-        history: &mut History,
+        worker_state: &mut WorkerState,
     ) {
-        let mut saved = match history.saved.take() {
+        let mut saved = match worker_state.saved.take() {
             Some((position, saved)) if position == (id, chain.revision) => saved,
-            Some(_) | None => Saved::default(),
+            Some(_) | None => SavedContent::default(),
         };
 
         match self.add_increment(id, chain, &mut saved).await {
             Ok(()) => {
-                *history = History {
+                *worker_state = WorkerState {
                     saved: Some(((id, chain.revision + 1), saved)),
-                    ..History::default()
+                    ..WorkerState::default()
                 };
                 self.clear_chain_failure(chain.destination);
             }
             Err(error) => {
                 let delay_ms = doubled_ms(
                     RETRY_DELAY_MS,
-                    history.failure_count,
+                    worker_state.failure_count,
                     time::millis(interval).max(RETRY_DELAY_MS),
                 );
-                history.retry_at = Some(time::mono() + Duration::from_millis(delay_ms));
-                history.failure_count += 1;
+                worker_state.retry_at = Some(time::mono() + Duration::from_millis(delay_ms));
+                worker_state.failure_count += 1;
                 self.chains
                     .counters
                     .failures
@@ -163,7 +172,7 @@ impl Backups {
         &self,
         id: u64,
         chain: &Chain,
-        saved: &mut Saved,
+        saved: &mut SavedContent,
     ) -> Result<(), NodeError> {
         let tip = chain.tip.as_ref().ok_or(NodeError::Busy)?;
         let served_requests = self.control.state().sections.backup_chains.request_count;
@@ -178,7 +187,7 @@ impl Backups {
         // had seen it when the snapshot was taken.
         let state = &snapshot.view.state;
         self.configuration.change_machine_config(|_| {});
-        let keys = self.configuration.current().backup_keys.clone();
+        let encryption_keys = self.configuration.current().backup_keys.clone();
         if state.sections.backup_chains.by_id.get(&id) != Some(chain)
             || self.chain_settings_digest(chain.destination) != Some(tip.settings_digest)
             || link.at_ms <= chain.current_at_ms
@@ -240,9 +249,15 @@ impl Backups {
             let Some(Ok(_start)) = chunks.recv().await else {
                 return Ok(None);
             };
-            self.store_increment(chain.destination, &tip.base_name, link, &keys, chunks)
-                .await
-                .map(Some)
+            self.store_increment(
+                chain.destination,
+                &tip.base_name,
+                link,
+                &encryption_keys,
+                chunks,
+            )
+            .await
+            .map(Some)
         };
         let (write_result, store_result) = tokio::join!(write, Box::pin(store));
         write_result?;
@@ -319,8 +334,8 @@ impl Worker<DirectoryIncrements> for Backups {
     const NAME: &str = "increments";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, progress: &mut DirectoryIncrements) -> Wake {
-        self.tend_chains(Destination::Directory, &mut progress.0)
+    async fn work(self: &Arc<Self>, state: &mut DirectoryIncrements) -> Wake {
+        self.extend_or_end_chains(Destination::Directory, &mut state.0)
             .await
     }
 }
@@ -329,7 +344,8 @@ impl Worker<S3Increments> for Backups {
     const NAME: &str = "increments to S3";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, progress: &mut S3Increments) -> Wake {
-        self.tend_chains(Destination::S3, &mut progress.0).await
+    async fn work(self: &Arc<Self>, state: &mut S3Increments) -> Wake {
+        self.extend_or_end_chains(Destination::S3, &mut state.0)
+            .await
     }
 }

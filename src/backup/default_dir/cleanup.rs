@@ -59,10 +59,10 @@ impl Worker<LastCleanup> for Backups {
             settings.backup_space_limit,
             self.coverage.newest_backup_ms(),
         );
-        let is_still_valid = |(cleaned_at, last_inputs): (Instant, _)| {
+        let is_recent_with_same_inputs = |(cleaned_at, last_inputs): (Instant, _)| {
             cleaned_at.elapsed() < CLEANUP_INTERVAL && last_inputs == inputs
         };
-        if !dir.is_disk_space_low() && last_cleanup.0.is_some_and(is_still_valid) {
+        if !dir.is_disk_space_low() && last_cleanup.0.is_some_and(is_recent_with_same_inputs) {
             return Wake::Tick(SPACE_CHECK_INTERVAL);
         }
         last_cleanup.0 = Some((time::mono(), inputs));
@@ -72,8 +72,11 @@ impl Worker<LastCleanup> for Backups {
         let keep_count = settings
             .local_backups
             .as_ref()
-            .map(Schedule::scheduled_count)
-            .or(settings.s3_backups.as_ref().map(Schedule::scheduled_count));
+            .map(Schedule::expected_backup_count)
+            .or(settings
+                .s3_backups
+                .as_ref()
+                .map(Schedule::expected_backup_count));
         let delete_before_ms = match (self.coverage.newest_backup_ms(), keep_count) {
             (Some(newest_ms), Some(keep_count)) if is_superseded => {
                 let retention_ms =

@@ -74,9 +74,9 @@ pub(crate) fn remove(folder: &Path) -> io::Result<()> {
 /// would be slow: a folder gains up to 1,440 files a day, and disk usage is measured for every
 /// chunk that is written.
 #[derive(Clone, Default)]
-pub(crate) struct Sizes(Arc<Mutex<BTreeMap<PathBuf, (SystemTime, u64)>>>);
+pub(crate) struct FolderSizeCache(Arc<Mutex<BTreeMap<PathBuf, (SystemTime, u64)>>>);
 
-impl Sizes {
+impl FolderSizeCache {
     /// The folders and partial increments of a backup directory, with their sizes. Does blocking
     /// I/O.
     pub fn measure(&self, dir: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
@@ -93,7 +93,7 @@ impl Sizes {
             let cached = self.0.lock().get(&path).copied();
             let bytes = match cached {
                 _ if metadata.is_file() => metadata.len(),
-                Some((cached_at, bytes)) if cached_at == modified => bytes,
+                Some((cached_mtime, bytes)) if cached_mtime == modified => bytes,
                 Some(_) | None => list(&path)?.iter().map(|(_, bytes)| bytes).sum(),
             };
             measured.insert(path, (modified, bytes));
@@ -130,7 +130,7 @@ impl Backups {
         let partial_path = folder.with_file_name(partial_name);
         let space = self
             .destination_space(&schedule.dir)
-            .sparing(folder.clone());
+            .with_spared_folder(folder.clone());
 
         worker::run_blocking_io(ACTIVITY, move || {
             let mut write = || {

@@ -23,15 +23,15 @@ struct Output {
 }
 
 impl Output {
-    fn lines(&mut self, lines: &[u8]) -> io::Result<()> {
+    fn write_lines(&mut self, lines: &[u8]) -> io::Result<()> {
         self.writer.write_lines(lines)?;
         self.file.write_all(&self.writer.take_compressed())
     }
 
-    fn record(&mut self, record: &Record) -> io::Result<()> {
+    fn write_record(&mut self, record: &Record) -> io::Result<()> {
         let mut line = Vec::new();
         format::append_line(&mut line, record)?;
-        self.lines(&line)
+        self.write_lines(&line)
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Combiner {
     /// The ids of the base's buckets, by name.
     base_ids: BTreeMap<String, u32>,
     /// The buckets seen so far that exist at `at_ms`, by name. Includes those outside `selection`.
-    headers: BTreeMap<String, BucketHeader>,
+    bucket_headers: BTreeMap<String, BucketHeader>,
 }
 
 impl Combiner {
@@ -90,21 +90,21 @@ impl Combiner {
             phase: Phase::Parts,
             bucket: None,
             base_ids: BTreeMap::new(),
-            headers: BTreeMap::new(),
+            bucket_headers: BTreeMap::new(),
         }
     }
 
     pub fn add_base_line(&mut self, line: Line<'_>) -> io::Result<()> {
         let record = match line {
             Line::Record(record) => *record,
-            Line::Value(text) => return self.add_value(text),
+            Line::Value(text) => return self.add_value_line(text),
         };
         if let Some(part) = record.part() {
             return self.overlay.add_base_part(&part, &record);
         }
 
         match record {
-            Record::Backup(header) => self.output.record(&Record::Backup(BackupHeader {
+            Record::Backup(header) => self.output.write_record(&Record::Backup(BackupHeader {
                 format: if self.overlay.has_archives {
                     NEWEST_FORMAT.max(header.format)
                 } else {
@@ -116,7 +116,7 @@ impl Combiner {
             Record::Bucket(header) => self.begin_base_bucket(header),
             Record::Versions { highest_ms } => {
                 if let Some(bucket) = &self.bucket {
-                    self.overlay.raise_highest(bucket.id, highest_ms);
+                    self.overlay.raise_highest_version(bucket.id, highest_ms);
                 }
                 Ok(())
             }
@@ -151,14 +151,14 @@ impl Combiner {
 
         let Output { writer, mut file } = self.output;
         file.write_all(&writer.finish()?)?;
-        Ok((file, self.headers))
+        Ok((file, self.bucket_headers))
     }
 
     /// Finishes the open bucket, and writes whatever remains of the phases before `phase`.
     fn enter_phase(&mut self, phase: Phase) -> io::Result<()> {
         if self.phase == Phase::Parts {
             self.overlay
-                .write_parts(&mut |lines| self.output.lines(lines))?;
+                .write_parts(&mut |lines| self.output.write_lines(lines))?;
             self.phase = Phase::Buckets;
         }
         self.advance_to(None)?;
@@ -168,9 +168,9 @@ impl Combiner {
                 .overlay
                 .definitions
                 .iter()
-                .flat_map(|it| it.buckets.clone());
+                .flat_map(|definitions| definitions.buckets.clone());
             for header in Vec::from_iter(headers) {
-                if !self.headers.contains_key(&header.name) {
+                if !self.bucket_headers.contains_key(&header.name) {
                     self.begin_bucket(header)?;
                     self.advance_to(None)?;
                 }
@@ -193,7 +193,7 @@ impl Combiner {
             Some(definitions) => definitions
                 .buckets
                 .iter()
-                .find(|it| it.id == base_header.id)
+                .find(|candidate| candidate.id == base_header.id)
                 .cloned(),
             None => Some(base_header),
         };
@@ -201,7 +201,8 @@ impl Combiner {
     }
 
     fn begin_bucket(&mut self, header: BucketHeader) -> io::Result<()> {
-        self.headers.insert(header.name.clone(), header.clone());
+        self.bucket_headers
+            .insert(header.name.clone(), header.clone());
         if self
             .selection
             .as_ref()
@@ -216,7 +217,7 @@ impl Combiner {
             section: Section::Values,
             skips_file: false,
         });
-        self.output.record(&Record::Bucket(header))
+        self.output.write_record(&Record::Bucket(header))
     }
 
     /// Advances the open bucket to the section `target`, or closes the bucket if `target` is
@@ -244,7 +245,7 @@ impl Combiner {
             if Some(section) == target {
                 heading
                     .iter()
-                    .try_for_each(|heading| output.record(heading))?;
+                    .try_for_each(|heading| output.write_record(heading))?;
                 bucket.section = section;
                 self.bucket = Some(bucket);
                 return Ok(());
@@ -255,27 +256,27 @@ impl Combiner {
                 heading
                     .take()
                     .iter()
-                    .try_for_each(|heading| output.record(heading))?;
-                output.lines(lines)
+                    .try_for_each(|heading| output.write_record(heading))?;
+                output.write_lines(lines)
             })?;
             if let (Section::Values, Some(&highest_ms)) =
                 (section, overlay.highest_ms.get(&bucket.id))
             {
-                output.record(&Record::Versions { highest_ms })?;
+                output.write_record(&Record::Versions { highest_ms })?;
             }
         }
         Ok(())
     }
 
-    fn add_value(&mut self, text: &[u8]) -> io::Result<()> {
+    fn add_value_line(&mut self, text: &[u8]) -> io::Result<()> {
         let Some(bucket) = &self.bucket else {
             return Ok(());
         };
-        let (key, _) = format::key_of_line(text).ok_or_else(malformed_error)?;
+        let (key, _) = format::key_and_is_deletion(text).ok_or_else(malformed_error)?;
         if self.overlay.has_row(bucket.id, bucket.section, &key)? {
             return Ok(());
         }
-        self.output.lines(&[text, b"\n"].concat())
+        self.output.write_lines(&[text, b"\n"].concat())
     }
 
     fn add_file_line(&mut self, record: &Record) -> io::Result<()> {
@@ -289,7 +290,7 @@ impl Combiner {
         if bucket.skips_file {
             Ok(())
         } else {
-            self.output.record(record)
+            self.output.write_record(record)
         }
     }
 
@@ -322,7 +323,7 @@ fn write_if_undelivered(
             .is_some_and(|feed| definitions.feeds.contains(&feed))
     });
     if has_feed && !overlay.delivered.contains(&change) {
-        output.record(&Record::Undelivered(change))?;
+        output.write_record(&Record::Undelivered(change))?;
     }
     Ok(())
 }

@@ -88,13 +88,13 @@ impl Backups {
         caller: &Caller,
         contents: &Contents,
     ) -> Result<(), NodeError> {
-        let original_cluster = contents
+        let original_cluster_id = contents
             .header
             .as_ref()
             .map(|header| header.cluster.clone())
             .unwrap_or_default();
         let copy = RestoredCopy {
-            source_cluster_id: original_cluster,
+            source_cluster_id: original_cluster_id,
             made: contents.created_at(),
         };
         self.control

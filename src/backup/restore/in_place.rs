@@ -16,9 +16,9 @@ use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::index::INDEXES_MAX;
 use ringfort_runtime::error::NodeError;
 
-/// If the replaced bucket has a lower bound for the timestamps of new writes, the staging bucket
-/// inherits that bound plus this margin. The margin covers the replaced bucket's own writes. They
-/// may lie slightly above its bound, because each write advances the hybrid logical clock.
+/// Added to the timestamp floor (the lower bound for new writes) that the staging bucket inherits,
+/// so that its writes are newer than the replaced bucket's. Each of the replaced bucket's writes
+/// advanced the hybrid logical clock a little past the floor.
 const TIMESTAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
@@ -26,14 +26,16 @@ impl RestoreOptions {
     /// Returns the updated options and the name of the replaced bucket. Nothing is replaced if the
     /// target bucket does not exist, or was left half filled by an interrupted restore.
     pub(super) fn redirect_to_staging(mut self, state: &State) -> (Self, Option<String>) {
-        let has_content = |name: &&str| {
+        let is_replaceable = |name: &&str| {
             let is_closed = state
                 .unfinished_restores()
                 .any(|restore| restore.closed_buckets.contains(*name));
             state.buckets.contains_key(*name) && (!is_closed || state.is_being_replaced(name))
         };
         let replaced_bucket = if self.replaces_existing {
-            self.target_bucket().filter(has_content).map(str::to_owned)
+            self.target_bucket()
+                .filter(is_replaceable)
+                .map(str::to_owned)
         } else {
             None
         };

@@ -209,21 +209,24 @@ impl Backups {
                 .iter()
                 .map(|it| format!("; {}: {}", it.machine, it.why))
                 .collect();
-            let why = format!(
+            let reason = format!(
                 "no machine lists this backup{unresponsive_details}; give a name that `ringfort backups` shows"
             );
-            return Err(Reason::NotFound.because(why).into());
+            return Err(Reason::NotFound.because(reason).into());
         };
         let node = self.control.find_node(&source_machine.machine)?;
         job.begin_step(JobStep::Receiving, file.bytes);
 
-        let (chunk_tx, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
+        let (chunk_tx, chunk_rx) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
         let fetch_chunks = async move {
             let mut offset = 0;
             loop {
                 let chunk = self.fetch_chunk(node, name, offset).await;
-                let chunk = chunk.map_err(|why| {
-                    refusal_error(format!("{} cannot send it: {why}", source_machine.machine))
+                let chunk = chunk.map_err(|reason| {
+                    refusal_error(format!(
+                        "{} cannot send it: {reason}",
+                        source_machine.machine
+                    ))
                 })?;
                 offset += chunk.len() as u64;
                 job.advance(chunk.len() as u64);
@@ -232,7 +235,8 @@ impl Backups {
                 }
             }
         };
-        tokio::try_join!(biased; fetch_chunks, self.disk.spool_to_file(body)).map(|((), file)| file)
+        tokio::try_join!(biased; fetch_chunks, self.disk.spool_to_file(chunk_rx))
+            .map(|((), file)| file)
     }
 
     /// Reads a chunk of a file in the backup directory of `node`, which may be this node. The chunk

@@ -22,7 +22,7 @@ use ringfort_store::index::fjall::FjallIndex;
 /// The name prefix of the temporary indexes in the data directory.
 const DIR_PREFIX: &str = "restore-overlay-";
 const CACHE_BYTES: u64 = 32 << 20;
-const COPY_BYTES: u64 = 256 * 1024;
+const COPY_CHUNK_BYTES: u64 = 256 * 1024;
 
 /// The first byte of an index key for a change that is not yet delivered to a sink. An index key
 /// for a row begins with its [`Section`] instead.
@@ -64,6 +64,7 @@ pub(super) struct Overlay {
     parts: BTreeMap<Part, Range<u64>>,
     /// The newest definitions. `None` if they have not changed since the base.
     pub definitions: Option<SavedDefinitions>,
+    /// The highest version timestamp in each bucket, by bucket id.
     pub highest_ms: BTreeMap<u32, u64>,
     pub has_archives: bool,
     pub delivered: DeliveredChanges,
@@ -78,7 +79,7 @@ pub(super) struct Overlay {
 struct ReadPosition {
     section: Option<(u32, Section)>,
     /// The index key of the last value or file.
-    row: Vec<u8>,
+    row_key: Vec<u8>,
     /// The number of changes in the outbox of that value.
     outbox_len: u32,
     /// Where the lines of the last file begin in the spool file.
@@ -90,8 +91,8 @@ fn row_key(bucket: u32, section: Section, key: &[u8]) -> Vec<u8> {
     [&[section as u8][..], &bucket.to_be_bytes(), key].concat()
 }
 
-fn outbox_key(row_key: &[u8], number: u32) -> Vec<u8> {
-    [&[OUTBOX_TAG], row_key, &number.to_be_bytes()].concat()
+fn outbox_key(row_key: &[u8], change_index: u32) -> Vec<u8> {
+    [&[OUTBOX_TAG], row_key, &change_index.to_be_bytes()].concat()
 }
 
 fn undelivered_key(change: &SavedChange) -> Option<Vec<u8>> {
@@ -134,7 +135,8 @@ impl Overlay {
         let record = match line {
             Line::Record(record) => *record,
             Line::Value(text) => {
-                let (key, is_deletion) = format::key_of_line(text).ok_or_else(malformed_error)?;
+                let (key, is_deletion) =
+                    format::key_and_is_deletion(text).ok_or_else(malformed_error)?;
                 self.begin_row(&key)?;
                 return self.put_row(if is_deletion { &[] } else { text });
             }
@@ -151,17 +153,19 @@ impl Overlay {
             Record::Access(_) | Record::Fleet(_) | Record::App(_) | Record::Version(_) => {
                 self.put_part(&record)?
             }
-            Record::Rows { bucket, section } => self.enter(*bucket, *section),
+            Record::Rows { bucket, section } => self.enter_section(*bucket, *section),
             Record::Bucket(header) => {
-                self.enter(header.id.ok_or_else(malformed_error)?, Section::Values)
+                self.enter_section(header.id.ok_or_else(malformed_error)?, Section::Values)
             }
-            Record::Refused { .. } => self.enter(current_bucket?, Section::Refused),
-            Record::Archives {} => self.enter(current_bucket?, Section::Archives),
-            Record::Versions { highest_ms } => self.raise_highest(current_bucket?, *highest_ms),
+            Record::Refused { .. } => self.enter_section(current_bucket?, Section::Refused),
+            Record::Archives {} => self.enter_section(current_bucket?, Section::Archives),
+            Record::Versions { highest_ms } => {
+                self.raise_highest_version(current_bucket?, *highest_ms)
+            }
             Record::HighestVersions(by_bucket) => {
-                by_bucket
-                    .iter()
-                    .for_each(|(bucket, highest_ms)| self.raise_highest(*bucket, *highest_ms));
+                by_bucket.iter().for_each(|(bucket, highest_ms)| {
+                    self.raise_highest_version(*bucket, *highest_ms)
+                });
             }
             Record::File(header) => {
                 self.begin_row(&header.key_bytes().ok_or_else(malformed_error)?)?;
@@ -174,7 +178,7 @@ impl Overlay {
                 Some(key) => self.put(&key, &serde_json::to_vec(change)?)?,
                 None => {
                     self.buckets_with_outboxes.insert(current_bucket?);
-                    let key = outbox_key(&self.position.row, self.position.outbox_len);
+                    let key = outbox_key(&self.position.row_key, self.position.outbox_len);
                     self.put(&key, &serde_json::to_vec(change)?)?;
                     self.position.outbox_len += 1;
                 }
@@ -187,12 +191,12 @@ impl Overlay {
         Ok(())
     }
 
-    fn enter(&mut self, bucket: u32, section: Section) {
+    fn enter_section(&mut self, bucket: u32, section: Section) {
         self.has_archives |= section == Section::Archives;
         self.position.section = Some((bucket, section));
     }
 
-    pub fn raise_highest(&mut self, bucket: u32, highest_ms: u64) {
+    pub fn raise_highest_version(&mut self, bucket: u32, highest_ms: u64) {
         let known_ms = self.highest_ms.entry(bucket).or_default();
         *known_ms = highest_ms.max(*known_ms);
     }
@@ -201,14 +205,14 @@ impl Overlay {
     /// increment lists it after the key's line.
     fn begin_row(&mut self, key: &[u8]) -> io::Result<()> {
         let (bucket, section) = self.position.section.ok_or_else(malformed_error)?;
-        self.position.row = row_key(bucket, section, key);
+        self.position.row_key = row_key(bucket, section, key);
         self.position.outbox_len = 0;
         if !self.buckets_with_outboxes.contains(&bucket) {
             return Ok(());
         }
 
-        for number in 0..u32::MAX {
-            let key = outbox_key(&self.position.row, number);
+        for change_index in 0..u32::MAX {
+            let key = outbox_key(&self.position.row_key, change_index);
             if !self.has_key(&key)? {
                 break;
             }
@@ -218,7 +222,7 @@ impl Overlay {
     }
 
     fn put_row(&self, entry: &[u8]) -> io::Result<()> {
-        self.put(&self.position.row, entry)
+        self.put(&self.position.row_key, entry)
     }
 
     fn put(&self, key: &[u8], entry: &[u8]) -> io::Result<()> {
@@ -289,7 +293,7 @@ impl Overlay {
         output: &mut impl FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         while !range.is_empty() {
-            let len = COPY_BYTES.min(range.end - range.start);
+            let len = COPY_CHUNK_BYTES.min(range.end - range.start);
             let mut buffer = vec![0; usize::try_from(len).map_err(io::Error::other)?];
             self.spool.read_exact_at(&mut buffer, range.start)?;
             output(&buffer)?;
@@ -324,7 +328,7 @@ impl Overlay {
         section: Section,
         output: &mut impl FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.visit(&row_key(bucket, section, &[]), |entry| match entry {
+        self.visit_prefix(&row_key(bucket, section, &[]), |entry| match entry {
             [] => Ok(()),
             [SPOOLED_TAG, range @ ..] => match range.as_chunks().0 {
                 [start, end] => {
@@ -342,12 +346,12 @@ impl Overlay {
         mut visit: impl FnMut(SavedChange) -> io::Result<()>,
     ) -> io::Result<()> {
         for tag in [OUTBOX_TAG, UNDELIVERED_TAG] {
-            self.visit(&[tag], |entry| visit(serde_json::from_slice(entry)?))?;
+            self.visit_prefix(&[tag], |entry| visit(serde_json::from_slice(entry)?))?;
         }
         Ok(())
     }
 
-    fn visit(
+    fn visit_prefix(
         &self,
         prefix: &[u8],
         mut visit: impl FnMut(&[u8]) -> io::Result<()>,

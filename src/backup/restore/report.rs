@@ -126,7 +126,7 @@ fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> O
     let saved_hub_setting = ["hub_bundles", "check_in_every"]
         .into_iter()
         .find(|key| settings.contains_key(*key));
-    let secret_by_setting = [
+    let implied_secrets = [
         (
             saved_hub_setting.unwrap_or("support_key"),
             "`hub_url` (and `update_window`)",
@@ -145,15 +145,15 @@ fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> O
         ("may_call", "and the secrets of sinks and sources"),
     ];
 
-    let is_set = |secret: &str| {
+    let is_secret_set = |secret: &str| {
         state
             .sections
             .settings
             .contains_key(secret.trim_matches('`'))
     };
-    let missing_secrets: Vec<_> = secret_by_setting
+    let missing_secrets: Vec<_> = implied_secrets
         .into_iter()
-        .filter(|(key, secret)| settings.contains_key(*key) && !is_set(secret))
+        .filter(|(key, secret)| settings.contains_key(*key) && !is_secret_set(secret))
         .map(|(_, secret)| secret)
         .collect();
     (!missing_secrets.is_empty()).then(|| {

@@ -34,6 +34,7 @@ use ringfort_transfer::import::{RowError, exported};
 /// least this value.
 const FIRST_STAGE_BUDGET_MIN: u64 = 10_000_000;
 const FIRST_STAGE_BUDGET_DIVISOR: u64 = 200;
+/// Undelivered changes are appended to the sinks' logs in batches of about this size.
 const UNDELIVERED_BATCH_BYTES: usize = 1024 * 1024;
 
 /// A newly created bucket, and the lines of the backup that fill it.

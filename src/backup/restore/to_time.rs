@@ -18,7 +18,7 @@ use super::combine::Combiner;
 use super::listed::{fetch_and_run, with_keep_alive};
 use super::overlay::Overlay;
 use super::{RestoreOptions, RestoreReport, in_place};
-use crate::chain::catalog::{BackupPlace, Base, ChainFile, Origin, RestorePoint};
+use crate::chain::catalog::{BackupPlace, BackupSelector, Base, ChainFile, RestorePoint};
 use crate::digest::FileDigest;
 use crate::format::{BucketHeader, INCREMENT_FORMAT, Line, Reader, Record};
 use crate::progress::{Job, JobStep};
@@ -42,7 +42,7 @@ const FUTURE_TOLERANCE_MS: u64 = 60_000;
 #[derive(Debug, Clone, Default)]
 pub struct RestoreToTime {
     pub at_ms: u64,
-    pub origin: Origin,
+    pub origin: BackupSelector,
     /// The buckets to restore. If there are none, everything is restored into a new cluster.
     pub buckets: Vec<String>,
     /// The other restore options. `options.bucket` is ignored in favour of `buckets`.
@@ -132,7 +132,7 @@ impl Backups {
 
     /// Finds the moment that a restore would use, and checks the request. Changes nothing.
     pub async fn plan_restore(&self, request: &RestoreToTime) -> Result<RestorePlan, NodeError> {
-        let point = self.check_and_find(request).await?;
+        let point = self.check_and_find_point(request).await?;
 
         let state = self.control.state();
         let mut replaces = Vec::new();
@@ -166,7 +166,10 @@ impl Backups {
         })
     }
 
-    async fn check_and_find(&self, request: &RestoreToTime) -> Result<RestorePoint, NodeError> {
+    async fn check_and_find_point(
+        &self,
+        request: &RestoreToTime,
+    ) -> Result<RestorePoint, NodeError> {
         for options in request.steps()? {
             self.check_restorable(&options).await?;
             options.check_app_is_stopped(&self.control.state())?;
@@ -189,7 +192,7 @@ impl Backups {
     ) -> Result<RestoreReport, NodeError> {
         let steps = request.steps()?;
         let (file, public_keys, notes) =
-            with_keep_alive(self.fetch_moment(&request), &progress_tx).await?;
+            with_keep_alive(self.fetch_and_combine(&request), &progress_tx).await?;
         self.control.recheck_access(caller)?;
 
         let mut report = RestoreReport {
@@ -210,7 +213,11 @@ impl Backups {
                 Err(error) if report.buckets.is_empty() => return Err(error),
                 Err(error) => {
                     // The notes say how to undo the restores that are complete.
-                    let notes: String = report.notes.iter().map(|it| format!("; {it}")).collect();
+                    let notes: String = report
+                        .notes
+                        .iter()
+                        .map(|note| format!("; {note}"))
+                        .collect();
                     let restored = quoted_list(&report.buckets) + &notes;
                     return Err(NodeError::RestoreStoppedAfter {
                         restored,
@@ -224,11 +231,11 @@ impl Backups {
 
     /// Downloads the chain and combines it into one unencrypted full backup. Returns that file, the
     /// public keys that the chain was encrypted to, and notes for the report.
-    async fn fetch_moment(
+    async fn fetch_and_combine(
         self: &Arc<Self>,
         request: &RestoreToTime,
     ) -> Result<(File, Vec<String>, Vec<String>), NodeError> {
-        let point = self.check_and_find(request).await?;
+        let point = self.check_and_find_point(request).await?;
         let key_file = request.options.key_file_text.clone();
         let public_keys = match &key_file {
             Some(key_file) if point.base.is_encrypted() => {
@@ -287,7 +294,7 @@ impl Backups {
             Ok(combined) => combined,
             Err(CombineError::Other(error)) => return Err(error),
             Err(CombineError::Damaged(file)) => {
-                return Err(self.refuse_damaged(&point.base, &file).await);
+                return Err(self.report_damaged_file(&point.base, &file).await);
             }
         };
         for options in request.steps()? {
@@ -297,7 +304,7 @@ impl Backups {
     }
 
     /// Returns the error for a damaged file. Also raises an alarm if this cluster made the backup.
-    async fn refuse_damaged(&self, base: &Base, file: &ChainFile) -> NodeError {
+    async fn report_damaged_file(&self, base: &Base, file: &ChainFile) -> NodeError {
         let fault = base.damaged_file_fault(file);
         let refusal = refusal_error(&fault.description);
         if base.file.cluster == self.cluster.identity.cluster.to_string() {
@@ -333,8 +340,8 @@ impl Backups {
 
         let state = self.control.state();
         match options.redirect_to_staging(&state) {
-            (_, Some(replaced)) => {
-                in_place::adopt_existing_definition(&state, &replaced, &mut header.clone())
+            (_, Some(replaced_bucket)) => {
+                in_place::adopt_existing_definition(&state, &replaced_bucket, &mut header.clone())
             }
             (_, None) => Ok(()),
         }
@@ -393,19 +400,19 @@ impl ChainReader {
                 .blocking_recv()
                 .ok_or(CombineError::Other(NodeError::Unconfirmed))?;
             if file.previous_ms.is_some() {
-                self.read(file, chunks, |line| overlay.apply(line))?;
+                self.read_and_verify(file, chunks, |line| overlay.apply(line))?;
                 continue;
             }
 
             let output = self.disk.create_temp_file().map_err(local_error)?;
             let mut combiner = Combiner::new(overlay, output, at_ms, selection);
-            self.read(file, chunks, |line| combiner.add_base_line(line))?;
+            self.read_and_verify(file, chunks, |line| combiner.add_base_line(line))?;
             return combiner.finish().map_err(local_error);
         }
     }
 
     /// Visits the lines of a file, and verifies its checksum.
-    fn read(
+    fn read_and_verify(
         &self,
         file: ChainFile,
         chunks: BodyChunks,

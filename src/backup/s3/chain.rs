@@ -109,12 +109,12 @@ impl S3Store {
     }
 
     /// Streams the file at `path`, which is relative to the backup folder.
-    pub fn read(&self, path: String, bytes: u64) -> BodyChunks {
+    pub fn read(&self, path: String, size_bytes: u64) -> BodyChunks {
         let client = Client {
             retry_period: TRANSFER_RETRY_PERIOD,
             ..self.0.clone()
         };
-        let mut download = client.download(Object::visible(path, bytes));
+        let mut download = client.download(Object::visible(path, size_bytes));
         let (chunk_tx, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
 
         worker::spawn_producer("reading a backup", chunk_tx.clone(), async move {
@@ -138,7 +138,7 @@ impl S3Store {
         chunks: BodyChunks,
     ) -> Result<u64, NodeError> {
         let client = self.0.for_chain(base_name);
-        let mut parts = PartSplitter::new(chunks, upload::part_bytes(0));
+        let mut parts = PartSplitter::new(chunks, upload::choose_part_bytes(0));
         let first_part = parts.next().await?;
         if first_part.len() < parts.part_bytes {
             let name = link.name(Some(parts.digest.checksum()), is_encrypted);

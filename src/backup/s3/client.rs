@@ -135,13 +135,13 @@ impl<'r> Request<'r> {
 }
 
 /// The backoff between the attempts of one request.
-struct Retries {
+struct RetryBackoff {
     backoff: Backoff,
     retry_period: Duration,
     first_failure_at: Option<Instant>,
 }
 
-impl Retries {
+impl RetryBackoff {
     /// Sleeps until the next attempt. If `error` is permanent, or if the retry period is over,
     /// returns `error` at once.
     async fn wait_or_give_up(&mut self, error: S3Error) -> Result<(), S3Error> {
@@ -254,10 +254,10 @@ impl Client {
     /// tries to create an empty upload with each other encryption method. If one succeeds, the
     /// policy is the cause.
     async fn explain_denied_upload(&self, name: &str, error: S3Error) -> S3Error {
-        let other_methods = S3_ENCRYPTION_METHODS
+        let other_encryption_methods = S3_ENCRYPTION_METHODS
             .into_iter()
             .filter(|it| self.folder.encryption.as_deref() != Some(it));
-        for method in other_methods {
+        for method in other_encryption_methods {
             if let Ok(upload) = self
                 .create_upload_with_headers(name, vec![(ENCRYPTION_HEADER, method.to_owned())])
                 .await
@@ -441,9 +441,9 @@ impl Client {
             .map(str::to_owned)
     }
 
-    fn retries(&self) -> Retries {
+    fn retries(&self) -> RetryBackoff {
         let backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
-        Retries {
+        RetryBackoff {
             backoff,
             retry_period: self.retry_period,
             first_failure_at: None,
@@ -510,12 +510,12 @@ impl Client {
         // `settings.outbound` forbids all calls. But the copy must still list and download backups.
         // So GET and HEAD requests use `outbound` as configured, without that restriction.
         let settings = self.configuration.current();
-        let outgoing_calls = if matches!(request.method, Method::Get | Method::Head) {
+        let outbound_policy = if matches!(request.method, Method::Get | Method::Head) {
             &settings.configured().outbound
         } else {
             &settings.outbound
         };
-        let stream = outgoing_calls
+        let stream = outbound_policy
             .connect(&mut endpoint)
             .await
             .map_err(S3Error::connection_failed)?;

@@ -73,10 +73,10 @@ impl S3Error {
         }
     }
 
-    pub fn connection_failed(why: impl fmt::Display) -> Self {
+    pub fn connection_failed(reason: impl fmt::Display) -> Self {
         Self::transient(format!(
             "the connection to S3 failed: {}",
-            mark_private(&why.to_string())
+            mark_private(&reason.to_string())
         ))
     }
 
@@ -158,10 +158,10 @@ impl S3Error {
 
         let server_date = header_text(&response_head.headers, header::DATE.as_str())
             .and_then(|text| httpdate::parse_http_date(text).ok());
-        let server_ms = server_date
+        let server_time_ms = server_date
             .and_then(|date| date.duration_since(UNIX_EPOCH).ok())
             .map_or(now_ms, time::millis);
-        let skew_ms = server_ms.abs_diff(now_ms);
+        let skew_ms = server_time_ms.abs_diff(now_ms);
 
         let mut error = Self {
             is_not_found: matches!(code, "NoSuchKey" | "NoSuchVersion" | "NoSuchUpload"),
@@ -189,7 +189,7 @@ impl S3Error {
                 "it is overloaded, or the connection is unreliable".to_owned()
             }
             (_, 400 | 401 | 403, _) if skew_ms > CLOCK_SKEW_THRESHOLD_MS || code == "RequestTimeTooSkewed" => {
-                let direction = if server_ms > now_ms { "behind" } else { "ahead of" };
+                let direction = if server_time_ms > now_ms { "behind" } else { "ahead of" };
                 // Round to the nearest minute, because the `Date` header drops the fraction of a
                 // second.
                 let skew = units::duration((skew_ms + 30_000) / 60_000 * 60);

@@ -101,14 +101,17 @@ impl S3Backups {
             visible_backups.clone().map(|summary| summary.started_at_ms),
             cluster.earliest_time_ms(),
         )?;
-        let surplus = backups_to_prune(
+        let surplus_backups = backups_to_prune(
             schedule,
             &cluster_backups,
             visible_backups.find(|summary| summary.started_at_ms == newest_ms)?,
         );
 
         let (lock_description, (announcements, _)) = tokio::join!(
-            timeout(DETAIL_TIMEOUT, client.describe_lock(surplus.last()?)),
+            timeout(
+                DETAIL_TIMEOUT,
+                client.describe_lock(surplus_backups.last()?)
+            ),
             cluster.query_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async {
                 self.announcement()
             }),
@@ -122,15 +125,20 @@ impl S3Backups {
             "the next upload tries to delete them, and `ringfort config test s3` shows whether the key may do that",
         );
 
-        let size = units::size(surplus.iter().map(|object| object.bytes).sum::<u64>());
-        let noun = if surplus.len() == 1 {
+        let size = units::size(
+            surplus_backups
+                .iter()
+                .map(|object| object.bytes)
+                .sum::<u64>(),
+        );
+        let noun = if surplus_backups.len() == 1 {
             "backup"
         } else {
             "backups"
         };
         Some(format!(
             "the bucket has {} {noun} ({size}) more than `backup_keep`: {cause}",
-            surplus.len()
+            surplus_backups.len()
         ))
     }
 }

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::client::Client;
 use super::error::S3Error;
-use super::upload::part_bytes;
+use super::upload::choose_part_bytes;
 use super::{S3Backups, SHORT_RETRY_PERIOD, read_first_bytes};
 use ringfort_base::time::WallTime;
 use ringfort_base::units;
@@ -77,7 +77,7 @@ impl S3Backups {
             "{name_prefix}-{}{PART_SUFFIX}",
             self.backups.cluster.earliest_time_ms()
         );
-        let part_size_bytes = part_bytes(self.backups.estimated_backup_bytes());
+        let part_size_bytes = choose_part_bytes(self.backups.estimated_backup_bytes());
         warnings.extend(Box::pin(test_full_size_part(&client, &name, part_size_bytes)).await?);
         warnings.extend(
             client

@@ -21,7 +21,7 @@ const PARTS_PER_DOUBLING: usize = 600;
 
 /// Chooses the part size from the backup's estimated size before compression. It is chosen in
 /// advance, because some servers require all parts to have the same size.
-pub(super) fn part_bytes(uncompressed_bytes: u64) -> usize {
+pub(super) fn choose_part_bytes(uncompressed_bytes: u64) -> usize {
     usize::try_from(PART_BYTES_MIN.max(uncompressed_bytes / TARGET_PART_COUNT))
         .unwrap_or(usize::MAX)
 }
@@ -30,6 +30,7 @@ pub(super) fn part_bytes(uncompressed_bytes: u64) -> usize {
 pub(super) struct PartSplitter {
     chunks: BodyChunks,
     chunk_remainder: Bytes,
+    /// The size of a part, until `PARTS_BEFORE_GROWTH` parts have been returned.
     pub part_bytes: usize,
     emitted_part_count: usize,
     /// Covers the parts that have been returned.

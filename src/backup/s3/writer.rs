@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::client::{Client, MultipartUpload};
 use super::objects::Listing;
-use super::upload::{PartSplitter, part_bytes};
+use super::upload::{PartSplitter, choose_part_bytes};
 use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD, trial};
 use crate::Backups;
 use crate::scheduler::{Attempt, AttemptOutcome, BaseWriter, Failure};
@@ -94,7 +94,7 @@ impl S3Backups {
     ) -> bool {
         let now_ms = self.backups.cluster.earliest_time_ms();
         let skipped_backup_ms = self
-            .is_idle(schedule, now_ms)
+            .can_skip_backup(schedule, now_ms)
             .then(|| schedule.last_scheduled_ms(now_ms, (0, 1)));
         let needs_base = self.backups.needs_base(Destination::S3);
         let mut announcement = self.announcement.lock();
@@ -117,7 +117,7 @@ impl S3Backups {
     /// Whether the next backup can be skipped because nothing has changed since the newest one.
     /// Returns false once the newest backup is older than the retention period, because an S3
     /// lifecycle rule may then delete it.
-    fn is_idle(&self, schedule: &Schedule<S3Folder>, now_ms: u64) -> bool {
+    fn can_skip_backup(&self, schedule: &Schedule<S3Folder>, now_ms: u64) -> bool {
         let state = self.backups.control.state();
         let Some((_, chain, tip)) = state.sections.backup_chains.active(Destination::S3) else {
             return false;
@@ -287,16 +287,16 @@ impl S3Backups {
         let cluster = &self.backups.cluster;
         let started_at_ms = cluster.earliest_time_ms();
         let (backup, chain) = self.backups.start_automatic_backup(Destination::S3).await?;
-        let part_bytes = part_bytes(backup.uncompressed_bytes);
+        let part_bytes = choose_part_bytes(backup.uncompressed_bytes);
         let mut parts = PartSplitter::new(backup.chunks, part_bytes);
 
         // Read the first part before choosing the object's name, because the name records whether
         // the backup contains values. A backup that fills a whole part is assumed to contain
         // values.
-        let part = parts.next().await?;
+        let first_part = parts.next().await?;
         let summary = SavedBackup {
             started_at_ms,
-            has_values: backup.has_values.get().is_some() || part.len() == part_bytes,
+            has_values: backup.has_values.get().is_some() || first_part.len() == part_bytes,
         };
         let name = BackupName {
             cluster: cluster.identity.cluster.to_string(),
@@ -306,7 +306,7 @@ impl S3Backups {
         let upload: MultipartUpload = client.create_upload(&name.to_string()).await?;
         state.unfinished_upload = Some((client.folder.clone(), upload.clone()));
 
-        let listing = parts.upload_all(client, &upload, part).await?;
+        let listing = parts.upload_all(client, &upload, first_part).await?;
         state.unfinished_upload = None;
         let bytes = parts.digest.bytes;
         tracing::info!(name = upload.name, bytes, "a backup was uploaded");

@@ -7,12 +7,12 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 
 use crate::flight::{CrashBuffer, SUPERVISOR_LOG_OFFSET, WORKER_BUFFER, WorkerBuffer, word};
-use crate::limits::SUPERVISOR_LOG_BYTES;
+use crate::limits::SUPERVISOR_LOG_BYTES_MAX;
 
 impl CrashBuffer {
     /// Whether the worker has opened its log and started to poll this buffer.
     pub fn has_reader(&self) -> bool {
-        self.word(word::WORKER_READS_LOG) != 0
+        self.word(word::SUPERVISOR_LOG_READER_FLAG) != 0
     }
 
     /// Appends a line for the worker. `written_bytes` is the number of bytes written so far.
@@ -20,18 +20,18 @@ impl CrashBuffer {
     pub fn append_supervisor_line(&self, written_bytes: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
         let end = written_bytes + bytes.len() as u64;
-        let fits = end <= SUPERVISOR_LOG_BYTES
+        let was_written = end <= SUPERVISOR_LOG_BYTES_MAX
             && self
                 .file
                 .write_all_at(&bytes, SUPERVISOR_LOG_OFFSET + written_bytes)
                 .is_ok();
-        if fits { end } else { written_bytes }
+        if was_written { end } else { written_bytes }
     }
 }
 
 impl WorkerBuffer {
     fn read_supervisor_log(&self, offset: u64) -> Vec<u8> {
-        if let Some(word) = self.word(word::WORKER_READS_LOG) {
+        if let Some(word) = self.word(word::SUPERVISOR_LOG_READER_FLAG) {
             word.store(1, Ordering::Relaxed);
         }
 
@@ -46,7 +46,7 @@ impl WorkerBuffer {
             return Vec::new();
         }
 
-        let mut bytes = vec![0; usize::try_from(SUPERVISOR_LOG_BYTES - offset).unwrap_or(0)];
+        let mut bytes = vec![0; usize::try_from(SUPERVISOR_LOG_BYTES_MAX - offset).unwrap_or(0)];
         if self
             .file
             .read_exact_at(&mut bytes, SUPERVISOR_LOG_OFFSET + offset)
@@ -78,28 +78,32 @@ pub fn read_from(offset: u64) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use crate::flight::tests::buffer_handles;
-    use crate::limits::SUPERVISOR_LOG_BYTES;
+    use crate::limits::SUPERVISOR_LOG_BYTES_MAX;
 
     #[test]
     fn the_worker_reads_each_line_once_and_an_oversized_line_is_dropped() {
-        let (supervisor_buffer, buffer) = buffer_handles();
+        let (supervisor_buffer, worker_buffer) = buffer_handles();
         assert!(!supervisor_buffer.has_reader());
-        assert_eq!(buffer.read_supervisor_log(0), b"");
+        assert_eq!(worker_buffer.read_supervisor_log(0), b"");
         assert!(supervisor_buffer.has_reader());
         let written_bytes = supervisor_buffer
             .append_supervisor_line(supervisor_buffer.append_supervisor_line(0, b"one"), b"two");
         assert_eq!(
             (
-                buffer.read_supervisor_log(0).as_slice(),
-                buffer.read_supervisor_log(4).as_slice()
+                worker_buffer.read_supervisor_log(0).as_slice(),
+                worker_buffer.read_supervisor_log(4).as_slice()
             ),
             (&b"one\ntwo\n"[..], &b"two\n"[..])
         );
         assert_eq!(
-            (written_bytes, buffer.read_supervisor_log(written_bytes)),
+            (
+                written_bytes,
+                worker_buffer.read_supervisor_log(written_bytes)
+            ),
             (8, Vec::new())
         );
-        let long_line = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - written_bytes).unwrap()];
+        let long_line =
+            vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES_MAX - written_bytes).unwrap()];
         assert_eq!(
             supervisor_buffer.append_supervisor_line(written_bytes, &long_line),
             written_bytes,
@@ -109,10 +113,13 @@ mod tests {
         assert_eq!(
             (
                 final_bytes,
-                buffer.read_supervisor_log(written_bytes).len() as u64
+                worker_buffer.read_supervisor_log(written_bytes).len() as u64
             ),
-            (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - written_bytes)
+            (
+                SUPERVISOR_LOG_BYTES_MAX,
+                SUPERVISOR_LOG_BYTES_MAX - written_bytes
+            )
         );
-        assert_eq!(buffer.read_supervisor_log(final_bytes), b"");
+        assert_eq!(worker_buffer.read_supervisor_log(final_bytes), b"");
     }
 }

@@ -12,7 +12,7 @@ pub const CRASH_BYTES_PER_NODE_MAX: u64 = 16 * 1024 * 1024;
 /// The maximum number of entries in each list of a report, such as members and threads.
 pub const CRASH_LIST_ENTRIES_MAX: usize = 64;
 /// The maximum size of a backtrace. Ringfort's deepest stack has about a hundred frames.
-pub const CRASH_BACKTRACE_BYTES: usize = 64 * 1024;
+pub const CRASH_BACKTRACE_BYTES_MAX: usize = 64 * 1024;
 /// How long one node may search its crash reports. The search plus the network round trip must end
 /// within the timeout of a cluster-wide query.
 pub const CRASH_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ pub const CRASH_REPORT_COPIES: usize = 2;
 
 /// How many bytes the supervisor may log during the lifetime of one worker. That is room for a
 /// hundred lines, and the supervisor usually logs only a few.
-pub const SUPERVISOR_LOG_BYTES: u64 = 64 * 1024;
+pub const SUPERVISOR_LOG_BYTES_MAX: u64 = 64 * 1024;
 
 /// How often the supervisor checks its worker.
 pub const SUPERVISOR_TICK: Duration = Duration::from_millis(250);

@@ -22,7 +22,7 @@ pub const NODE_WEIGHT_MAX: u32 = 1_000_000;
 /// The maximum size of a message of the SWIM membership protocol. It fits into one packet on any
 /// network. It is not configurable, because a node with a lower limit would reject the messages of
 /// a node with a higher one.
-pub const SWIM_PACKET_BYTES: usize = 1100;
+pub const SWIM_PACKET_BYTES_MAX: usize = 1100;
 /// The maximum number of queued membership messages: a few for every node. Beyond this the oldest
 /// message is dropped, as a network might drop it.
 pub const QUEUED_MEMBER_MESSAGES_MAX: usize = 4 * NODES_MAX;

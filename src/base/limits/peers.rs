@@ -55,7 +55,7 @@ pub const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a node runs its membership checks. The node also measures how late each tick fires, as
 /// an estimate of its timer lag.
-pub const MEMBERS_TICK: Duration = Duration::from_millis(250);
+pub const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long the console caches a node's report of its internal state, for pages that refresh
 /// themselves.

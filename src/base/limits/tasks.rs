@@ -8,12 +8,12 @@ use std::time::Duration;
 pub const TASK_TEXT_BYTES_MAX: usize = 1024;
 /// The delay between a failed first attempt and the second attempt.
 pub const TASK_FIRST_RETRY_DELAY_MS: u64 = 2000;
-/// How often a node checks whether a task is due. It must be well below two seconds, which is the
-/// time allowed for a failover after the heartbeat of a task's runner has timed out.
+/// How often a node checks whether a task is due. After a runner's heartbeat times out, the
+/// failover must finish within two seconds, so this interval must be much shorter.
 pub const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest wait before a task runner polls for work again. It is short, so that a runner soon
 /// notices a task that has become due because the clock was corrected.
-pub const TASK_POLL_DELAY_MS_MAX: u64 = 5000;
+pub const RUNNER_POLL_DELAY_MS_MAX: u64 = 5000;
 
 /// How long the ledger (the history of task runs) keeps a row: a year, plus a month in which to
 /// review it.

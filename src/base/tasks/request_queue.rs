@@ -32,10 +32,10 @@ static QUEUE: OnceLock<Arc<RequestQueue>> = OnceLock::new();
 
 struct RequestQueue {
     runtime: Handle,
-    origin: Instant,
+    created_at: Instant,
     ready: Mutex<ReadyTasks>,
     /// Measures the load as a leaky bucket. The value is the time at which the bucket will be
-    /// empty, in nanoseconds since `origin`. Each poll adds its duration times
+    /// empty, in nanoseconds since `created_at`. Each poll adds its duration times
     /// `100 / BUSY_PERCENT_MAX`. The queue is overloaded while this time is more than
     /// [`BURST_NS_MAX`] in the future.
     busy_until_ns: AtomicU64,
@@ -44,8 +44,8 @@ struct RequestQueue {
 #[derive(Default)]
 struct ReadyTasks {
     tasks: VecDeque<Runnable>,
-    /// When the polling task ([`RequestQueue::run_all`]) was spawned or last dequeued a task.
-    /// `None` if no polling task is running.
+    /// When the polling task ([`RequestQueue::poll_ready_tasks`]) was spawned or last dequeued a
+    /// task. `None` if no polling task is running.
     last_progress_ns: Option<u64>,
 }
 
@@ -100,14 +100,14 @@ impl RequestQueue {
     fn new() -> Arc<Self> {
         Arc::new(Self {
             runtime: Handle::current(),
-            origin: time::mono(),
+            created_at: time::mono(),
             ready: Mutex::default(),
             busy_until_ns: AtomicU64::new(0),
         })
     }
 
     fn now_ns(&self) -> u64 {
-        u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.created_at.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     fn spawn(self: &Arc<Self>, task: CatchPanic<()>) {
@@ -134,7 +134,7 @@ impl RequestQueue {
         drop(ready);
 
         match last_progress_ns {
-            None => drop(self.runtime.spawn(Arc::clone(self).run_all())),
+            None => drop(self.runtime.spawn(Arc::clone(self).poll_ready_tasks())),
             Some(last_progress_ns) if now_ns > last_progress_ns + BURST_NS_MAX => {
                 self.spread_if_blocked(now_ns)
             }
@@ -163,7 +163,7 @@ impl RequestQueue {
             .spawn(async move { queue.poll_and_measure(task, queue.now_ns()) });
     }
 
-    async fn run_all(self: Arc<Self>) {
+    async fn poll_ready_tasks(self: Arc<Self>) {
         let mut now_ns = self.now_ns();
         while let Some(task) = self.dequeue(now_ns) {
             if self.is_overloaded(now_ns) {

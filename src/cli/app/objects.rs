@@ -154,7 +154,7 @@ fn print_object(object: ObjectView) {
             "last failure",
             object
                 .last_failure
-                .map(|it| format!("{}: {}", it.at, it.error)),
+                .map(|failure| format!("{}: {}", failure.at, failure.error)),
         ),
     ];
     let rows: Vec<_> = fields
@@ -163,10 +163,10 @@ fn print_object(object: ObjectView) {
         .collect();
     output::table(&rows);
 
-    for silent_machine in &object.unanswered {
+    for unresponsive_machine in &object.unanswered {
         output::note(format_args!(
             "{} is left out: {}",
-            silent_machine.machine, silent_machine.why
+            unresponsive_machine.machine, unresponsive_machine.why
         ));
     }
 }

@@ -102,7 +102,7 @@ pub(super) fn write_starter_app(dir: &Path, template: Template) -> CommandResult
         .to_string_lossy()
         .to_lowercase()
         .replace(' ', "-");
-    let name = if check_bucket_name(&dir_name).is_ok() {
+    let app_name = if check_bucket_name(&dir_name).is_ok() {
         &dir_name
     } else {
         default_name
@@ -111,14 +111,14 @@ pub(super) fn write_starter_app(dir: &Path, template: Template) -> CommandResult
     for (relative_path, text) in files() {
         let text = text.replace(
             &format!("name = \"{default_name}\""),
-            &format!("name = \"{name}\""),
+            &format!("name = \"{app_name}\""),
         );
         user_file::write_with_directories(&dir.join(relative_path), text.as_bytes())
             .map_err(to_failure)?;
     }
 
     output::note(format_args!(
-        "wrote the app `{name}`; run it with `ringfort dev --app {}`",
+        "wrote the app `{app_name}`; run it with `ringfort dev --app {}`",
         dir.display()
     ));
     Ok(())

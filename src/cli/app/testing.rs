@@ -33,17 +33,17 @@ struct TestReport {
 }
 
 pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> CommandResult {
-    let listen = |kind| signal(kind).map_err(|error| Failure::io("signals", &error));
+    let listen_for_signal = |kind| signal(kind).map_err(|error| Failure::io("signals", &error));
     let (mut interrupt, mut terminate) = (
-        listen(SignalKind::interrupt())?,
-        listen(SignalKind::terminate())?,
+        listen_for_signal(SignalKind::interrupt())?,
+        listen_for_signal(SignalKind::terminate())?,
     );
     let interrupted_error = || Err(Failure::new(Exit::TryAgain, "the tests were interrupted"));
 
-    // On a signal, the `run_all` future is dropped, which removes the running test's temporary
-    // node.
+    // On a signal, the `run_all_tests` future is dropped, which removes the running test's
+    // temporary node.
     let reports = tokio::select! {
-        reports = Box::pin(run_all(dir, filter, as_json)) => reports?,
+        reports = Box::pin(run_all_tests(dir, filter, as_json)) => reports?,
         _ = interrupt.recv() => return interrupted_error(),
         _ = terminate.recv() => return interrupted_error(),
     };
@@ -77,7 +77,11 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> CommandResul
     }
 }
 
-async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestReport>, Failure> {
+async fn run_all_tests(
+    dir: &Path,
+    filter: &str,
+    as_json: bool,
+) -> Result<Vec<TestReport>, Failure> {
     let app_package = Arc::new(pack::build(dir, None)?);
     host::check_code_loads(&app_package)
         .await

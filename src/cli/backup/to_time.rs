@@ -12,13 +12,13 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::units::{self, plural};
 
 pub(super) fn describe_span(span: &RestorableSpan) -> String {
-    let owner = if span.of_this_cluster {
+    let cluster_suffix = if span.of_this_cluster {
         String::new()
     } else {
         format!(", of cluster {}", span.cluster)
     };
     format!(
-        "restorable from {} to {} {}{owner}",
+        "restorable from {} to {} {}{cluster_suffix}",
         span.from,
         span.until,
         span.place.phrase()
@@ -59,9 +59,12 @@ pub(super) async fn restore(
     }
 
     if !plan.replaces.is_empty() {
-        let names =
+        let bucket_names =
             Vec::from_iter(plan.replaces.iter().map(|bucket| bucket.name.as_str())).join(",");
-        prompt::confirm("This discards all later changes of these buckets.", &names)?;
+        prompt::confirm(
+            "This discards all later changes of these buckets.",
+            &bucket_names,
+        )?;
     }
 
     // Request the exact restore point that the user has seen. A relative time such as `10m` could
@@ -101,14 +104,14 @@ fn print_plan(plan: &RestorePlan) {
     }
 
     for bucket in &plan.replaces {
-        let keys = plural(bucket.keys, "key", "keys");
+        let key_count_text = plural(bucket.keys, "key", "keys");
         let warning = if bucket.undoable {
             ""
         } else {
             "; this cannot be undone, because no increment saves it first"
         };
         output::note(format_args!(
-            "it replaces the content of `{}`, which has about {keys} now{warning}",
+            "it replaces the content of `{}`, which has about {key_count_text} now{warning}",
             bucket.name
         ));
     }

@@ -175,7 +175,10 @@ impl DevNode {
         }
         let mut child = command
             .args(run_arguments)
-            .env(supervisor::DIE_WITH_ENV_VAR, std::process::id().to_string())
+            .env(
+                supervisor::PARENT_PID_ENV_VAR,
+                std::process::id().to_string(),
+            )
             .process_group(0)
             .stderr(Stdio::piped())
             .kill_on_drop(true)

@@ -35,13 +35,13 @@ impl WebPort {
         let config_text = std::fs::read_to_string(&self.config_file).map_err(io_failure)?;
 
         // If an earlier run configured the preferred port, the node may already listen on it.
-        let is_configured =
+        let is_port_configured =
             config_text.contains(&format!("web_port = \"{}\"", self.preferred_port));
         // The port is usable if it is free or this node already listens on it. Assume the latter if
         // the node reports a URL for the pages. Retry that request, because the node has no such
         // URL until it has loaded the app.
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred_port)).is_ok()
-            || (is_configured && with_retries(|| fetch_web_url(&self.client)).await.is_ok());
+            || (is_port_configured && with_retries(|| fetch_web_url(&self.client)).await.is_ok());
         let port_setting = if is_usable {
             self.preferred_port.to_string()
         } else {

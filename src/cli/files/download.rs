@@ -30,7 +30,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RESTARTS_MAX: u32 = 3;
 
 struct Download<'d> {
-    path: &'d Path,
+    file_path: &'d Path,
     destination: Output,
     written_bytes: u64,
     hasher: IncrementalSha256,
@@ -44,10 +44,11 @@ struct Download<'d> {
 pub(super) async fn get(
     client: &Client,
     api_path: &str,
-    path: &Path,
+    file_path: &Path,
     as_json: bool,
 ) -> CommandResult {
-    let mut download = Download::open(path).map_err(|error| Failure::io(path.display(), &error))?;
+    let mut download =
+        Download::open(file_path).map_err(|error| Failure::io(file_path.display(), &error))?;
     if download.written_bytes > 0 {
         output::note(format_args!(
             "resuming after {}",
@@ -67,18 +68,18 @@ pub(super) async fn get(
     result?;
     destination
         .finish()
-        .map_err(|error| Failure::io(path.display(), &error))?;
+        .map_err(|error| Failure::io(file_path.display(), &error))?;
 
     let sha256 = codec::hex(&hasher.digest());
     match as_json {
-        _ if user_file::is_stdout(path) => {}
+        _ if user_file::is_stdout(file_path) => {}
         true => output::json(
-            &json!({ "file": path.to_string_lossy(), "size": written_bytes, "sha256": sha256 }),
+            &json!({ "file": file_path.to_string_lossy(), "size": written_bytes, "sha256": sha256 }),
         ),
         false => output::note(format_args!(
             "{} written to {}; SHA-256 {sha256}",
             units::size(written_bytes),
-            path.display()
+            file_path.display()
         )),
     }
     Ok(())
@@ -92,8 +93,8 @@ fn stall_failure<E>(_elapsed: E) -> Failure {
 }
 
 impl<'d> Download<'d> {
-    fn open(path: &'d Path) -> io::Result<Self> {
-        let mut destination = Output::resume(path)?;
+    fn open(file_path: &'d Path) -> io::Result<Self> {
+        let mut destination = Output::resume(file_path)?;
         let mut hasher = IncrementalSha256::default();
         let mut written_bytes = 0;
         destination.read_existing_part(|chunk| {
@@ -103,7 +104,7 @@ impl<'d> Download<'d> {
 
         let progress = TransferProgress::new(None, "downloading", false);
         Ok(Self {
-            path,
+            file_path,
             destination,
             written_bytes,
             hasher,
@@ -213,7 +214,7 @@ impl<'d> Download<'d> {
         self.progress.bar.set_position(self.written_bytes);
         self.progress.bar.reset_eta();
 
-        let is_stdout = user_file::is_stdout(self.path);
+        let is_stdout = user_file::is_stdout(self.file_path);
         let as_retryable = |failure| Failure {
             exit: Exit::Unavailable,
             ..failure
@@ -229,7 +230,7 @@ impl<'d> Download<'d> {
             } else {
                 self.destination.write_all(&chunk)
             };
-            write_result.map_err(|error| Failure::io(self.path.display(), &error))?;
+            write_result.map_err(|error| Failure::io(self.file_path.display(), &error))?;
 
             self.hasher.update(&chunk);
             self.written_bytes += chunk.len() as u64;
@@ -245,7 +246,7 @@ impl<'d> Download<'d> {
         let is_cleared = self
             .destination
             .clear()
-            .map_err(|error| Failure::io(self.path.display(), &error))?;
+            .map_err(|error| Failure::io(self.file_path.display(), &error))?;
         if !is_cleared || self.restart_count > RESTARTS_MAX {
             return Err(Failure::bad_data(format!(
                 "{reason}; the download is not usable; run the command again"

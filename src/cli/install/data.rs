@@ -138,6 +138,7 @@ fn chown_recursively(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid)
     Ok(())
 }
 
+/// Tests that must run as root. `tests/run` selects them by the name of this module.
 #[cfg(test)]
 mod root {
     use std::fs;

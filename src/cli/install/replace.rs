@@ -54,11 +54,11 @@ const PACKAGED_GENERATED_FILES: [(&str, &[&str]); 4] = [
 pub fn run(archive: &Path, keys_dir: &Path) -> CommandResult {
     let result = replace_program(archive, keys_dir);
 
-    if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
-        let path = Path::new(&directory).join("failure");
+    if let Some(runtime_dir) = std::env::var_os("RUNTIME_DIRECTORY") {
+        let failure_file = Path::new(&runtime_dir).join("failure");
         let _best_effort = match &result {
-            Ok(()) => fs::remove_file(path),
-            Err(failure) => fs::write(path, &failure.message),
+            Ok(()) => fs::remove_file(failure_file),
+            Err(failure) => fs::write(failure_file, &failure.message),
         };
     }
     result
@@ -131,14 +131,14 @@ fn verify_and_unpack(
     Ok((release, new_program))
 }
 
-fn trusted_keys(directory: &Path) -> Result<Vec<VerifyingKey>, Failure> {
-    let io_failure = |error| Failure::io(directory.display(), &error);
+fn trusted_keys(keys_dir: &Path) -> Result<Vec<VerifyingKey>, Failure> {
+    let io_failure = |error| Failure::io(keys_dir.display(), &error);
     let mut keys = release_keys::trusted_keys(&[]);
-    if !directory.try_exists().map_err(io_failure)? {
+    if !keys_dir.try_exists().map_err(io_failure)? {
         return Ok(keys);
     }
 
-    for entry in fs::read_dir(directory).map_err(io_failure)? {
+    for entry in fs::read_dir(keys_dir).map_err(io_failure)? {
         let path = entry.map_err(io_failure)?.path();
         if path.extension().is_some_and(|extension| extension == "pub") {
             let resolved_path = path

@@ -109,8 +109,8 @@ impl OperationStats {
         })
     }
 
-    fn table_row(&self, name: &str) -> Vec<String> {
-        let mut row = vec![name.to_owned(), self.latencies.len().to_string()];
+    fn table_row(&self, row_label: &str) -> Vec<String> {
+        let mut row = vec![row_label.to_owned(), self.latencies.len().to_string()];
         row.extend(PERCENTILES.map(|(_, percentile)| {
             format_milliseconds(self.latencies.value_at_percentile(percentile))
         }));
@@ -175,12 +175,12 @@ impl LoadStats {
     }
 
     /// Records a successful response. `latency` counts from the request's scheduled time.
-    pub fn record_success(&mut self, operation: Operation, latency: Duration, bytes: usize) {
+    pub fn record_success(&mut self, operation: Operation, latency: Duration, value_bytes: usize) {
         let stats = self.stats_for(operation);
         stats
             .latencies
             .saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
-        stats.value_bytes += bytes as u64;
+        stats.value_bytes += value_bytes as u64;
     }
 
     /// Records that a successful read found no value.

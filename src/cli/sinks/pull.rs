@@ -90,12 +90,12 @@ pub(super) async fn run(
             )
         };
         let BatchView {
-            batch_id: batch,
+            batch_id: maybe_batch_id,
             events,
         } = consumer
             .request_json(Method::POST, &next_batch_path)
             .await?;
-        if let Some(batch_id) = batch {
+        if let Some(batch_id) = maybe_batch_id {
             let ndjson_text: String = events
                 .iter()
                 .flat_map(|event| [event.get(), "\n"])

@@ -235,7 +235,7 @@ impl DurabilityChecker {
         match verdict {
             None => self.newer_voters = None,
             Some(JournalVerdict::Wait) => {
-                if should_retry_now(
+                if begin_attempt_if_due(
                     &mut self.voters_requested_at,
                     ALL_PEERS_TIMEOUT + PEER_REQUEST_TIMEOUT,
                 ) {
@@ -290,7 +290,7 @@ impl DurabilityChecker {
         match raft_group.vote_guard() {
             VoteGuard::Checking => {}
             VoteGuard::CollectingTerms => {
-                if should_retry_now(&mut self.safe_term_requested_at, PEER_REQUEST_TIMEOUT)
+                if begin_attempt_if_due(&mut self.safe_term_requested_at, PEER_REQUEST_TIMEOUT)
                     && let Some(safe_term) = raft_group.lowest_safe_term(PEER_REQUEST_TIMEOUT).await
                 {
                     raft_group.set_vote_guard(VoteGuard::CatchingUp { safe_term });
@@ -363,7 +363,7 @@ impl DurabilityChecker {
             return Ok(());
         }
         if !view.state.layout.is_lost(local_node) {
-            if should_retry_now(&mut self.loss_reported_at, CONTROL_REPORT_RETRY_DELAY) {
+            if begin_attempt_if_due(&mut self.loss_reported_at, CONTROL_REPORT_RETRY_DELAY) {
                 self.report_loss().await;
             }
             return Ok(());
@@ -457,7 +457,7 @@ fn journal_state_after_refill(previous: JournalState) -> JournalState {
 
 /// Returns whether `interval` has passed since the last attempt. If so, records the current time as
 /// the last attempt.
-fn should_retry_now(last_attempt_at: &mut Option<Instant>, interval: Duration) -> bool {
+fn begin_attempt_if_due(last_attempt_at: &mut Option<Instant>, interval: Duration) -> bool {
     let has_elapsed = last_attempt_at.is_none_or(|attempted_at| attempted_at.elapsed() >= interval);
     if has_elapsed {
         *last_attempt_at = Some(time::mono());

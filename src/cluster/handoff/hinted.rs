@@ -66,7 +66,7 @@ async fn deliver_loaded_hints(
     mut remaining_count: usize,
 ) -> bool {
     let hints = &handoff.cluster.hints;
-    let mut is_complete = true;
+    let mut are_all_delivered = true;
 
     while remaining_count > 0 {
         let keys = hints.peek(peer, remaining_count.min(CONCURRENT_HINTS_MAX));
@@ -78,10 +78,10 @@ async fn deliver_loaded_hints(
         if !delivered.contains(&true) {
             return false;
         }
-        is_complete &= !delivered.contains(&false);
+        are_all_delivered &= !delivered.contains(&false);
         remaining_count -= delivered.len();
     }
-    is_complete
+    are_all_delivered
 }
 
 impl Handoff {

@@ -191,12 +191,12 @@ impl PartitionTransfer {
         cancel: watch::Receiver<()>,
     ) -> LocalCopy {
         let local_node = self.handoff.cluster.identity.node;
-        let is_source = self
+        let is_locally_synced = self
             .view
             .assignment(self.partition)
             .current
             .is_synced(local_node);
-        let local_copy = if is_source {
+        let local_copy = if is_locally_synced {
             LocalCopy::Complete
         } else {
             local_copy
@@ -249,9 +249,12 @@ impl PartitionTransfer {
 
         let handoff = Arc::clone(&self.handoff);
         let save = self.handoff.cluster.change_ring_state(move |ring_state| {
-            for (partition, list_version, highest_purged) in handoff.unsaved_merges.lock().drain(..)
+            for (partition, target_list_id, highest_purged) in
+                handoff.unsaved_merges.lock().drain(..)
             {
-                ring_state.merged_partitions.insert(partition, list_version);
+                ring_state
+                    .merged_partitions
+                    .insert(partition, target_list_id);
                 ring_state
                     .highest_purged_timestamps
                     .extend(highest_purged.map(|timestamp| (partition, timestamp)));

@@ -98,7 +98,7 @@ impl Handoff {
         loop {
             let store = Arc::clone(&self.store);
             let should_remove = Arc::clone(&should_remove);
-            let submit = self
+            let submission = self
                 .budget
                 .run_now(Priority::Urgent, "removing keys", move || {
                     store.journal().batch_submissions(|| {
@@ -117,11 +117,11 @@ impl Handoff {
                         Ok((pending_writes, busy_keys))
                     })
                 });
-            let (pending_writes, busy_keys) = submit.await?;
+            let (pending_writes, busy_keys) = submission.await?;
 
             removed_count += pending_writes.len();
-            for pending in pending_writes {
-                pending.wait_durable().await?;
+            for pending_write in pending_writes {
+                pending_write.wait_durable().await?;
             }
 
             if busy_keys.is_empty() {
@@ -138,15 +138,16 @@ impl Handoff {
     async fn remove_buckets(
         &self,
         partition: PartitionId,
-        buckets: &Arc<BucketSnapshot>,
+        bucket_snapshot: &Arc<BucketSnapshot>,
     ) -> Result<(), NodeError> {
         let mut cursor = None;
         loop {
             let store = Arc::clone(&self.store);
-            let buckets = Arc::clone(buckets);
+            let bucket_snapshot = Arc::clone(bucket_snapshot);
             let remove_page = move || {
-                Ok(store
-                    .remove_buckets_page(partition, cursor, &|bucket| buckets.is_removed(bucket))?)
+                Ok(store.remove_buckets_page(partition, cursor, &|bucket| {
+                    bucket_snapshot.is_removed(bucket)
+                })?)
             };
             cursor = self
                 .budget
@@ -173,11 +174,11 @@ impl Worker<FinishedRemovals> for Handoff {
     async fn work(self: &Arc<Self>, finished_removals: &mut FinishedRemovals) -> Wake {
         let state = self.control.state();
         let existing_ids = state.buckets.values().map(|bucket| bucket.id).collect();
-        let buckets = Arc::new(BucketSnapshot {
+        let bucket_snapshot = Arc::new(BucketSnapshot {
             existing_ids,
             next_bucket_number: state.next_bucket_id,
         });
-        if finished_removals.0 == Some(buckets.removed_count()) {
+        if finished_removals.0 == Some(bucket_snapshot.removed_count()) {
             return Wake::ControlChange;
         }
 
@@ -189,13 +190,13 @@ impl Worker<FinishedRemovals> for Handoff {
             worker::run_blocking("removing a bucket", move || kv.wait_for_index_to_catch_up())
                 .await;
         for partition in PartitionId::all() {
-            outcome = outcome.and(self.remove_buckets(partition, &buckets).await);
+            outcome = outcome.and(self.remove_buckets(partition, &bucket_snapshot).await);
         }
 
         match outcome {
             Ok(()) => {
                 self.cleanup_failures.clear(CleanupJob::RemovedBuckets);
-                finished_removals.0 = Some(buckets.removed_count());
+                finished_removals.0 = Some(bucket_snapshot.removed_count());
                 Wake::ControlChange
             }
             Err(error) => {
@@ -217,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_bucket_or_change_log_created_after_the_snapshot_does_not_count_as_removed() {
-        let buckets = BucketSnapshot {
+        let bucket_snapshot = BucketSnapshot {
             existing_ids: [BucketId(1), BucketId(2 | CHANGE_LOG_BIT)].into(),
             next_bucket_number: 5,
         };
@@ -229,7 +230,7 @@ mod tests {
             5,
             6 | CHANGE_LOG_BIT,
         ]
-        .map(|id| buckets.is_removed(BucketId(id)));
+        .map(|id| bucket_snapshot.is_removed(BucketId(id)));
         assert_eq!(removed_flags, [false, false, true, true, false, false]);
     }
 }

@@ -16,7 +16,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{CONCURRENT_HINTS_MAX, HANDOFF_PAGE_OBJECTS};
 use ringfort_base::time::MonotonicTime;
 use ringfort_proto::cluster::exchange::{
-    CompareMode, ExchangeEffect, FingerprintPair, RESPONSE_TIMEOUT_MS, ReplicaComparison,
+    CompareMode, ComparisonEffect, FingerprintPair, RESPONSE_TIMEOUT_MS, ReplicaComparison,
 };
 use ringfort_proto::cluster::merkle::{Difference, LeafSet, SearchScope};
 use ringfort_proto::kv::key::IndexKey;
@@ -87,16 +87,16 @@ impl Comparison {
     async fn perform_effect(
         &self,
         state_machine: &mut ReplicaComparison<IndexKey>,
-        effect: ExchangeEffect<IndexKey>,
+        effect: ComparisonEffect<IndexKey>,
     ) {
         let now_ms = || MonotonicTime::now().as_millis();
 
         match effect {
-            ExchangeEffect::RequestLeaves { request_id } => match self.differing_leaves().await {
+            ComparisonEffect::RequestLeaves { request_id } => match self.differing_leaves().await {
                 Some(leaves) => state_machine.handle_leaves(request_id, leaves, now_ms()),
                 None => state_machine.handle_failure(request_id),
             },
-            ExchangeEffect::RequestFingerprints {
+            ComparisonEffect::RequestFingerprints {
                 request_id,
                 scope,
                 after,
@@ -111,17 +111,19 @@ impl Comparison {
                     ),
                 None => state_machine.handle_failure(request_id),
             },
-            ExchangeEffect::Recheck { request_id, keys } => match self.recheck_keys(&keys).await {
-                Some(pairs) => state_machine.handle_recheck(request_id, &pairs, now_ms()),
-                None => state_machine.handle_failure(request_id),
-            },
-            ExchangeEffect::Fetch { request_id, keys } => match self.pull_keys(&keys).await {
+            ComparisonEffect::Recheck { request_id, keys } => {
+                match self.recheck_keys(&keys).await {
+                    Some(pairs) => state_machine.handle_recheck(request_id, &pairs, now_ms()),
+                    None => state_machine.handle_failure(request_id),
+                }
+            }
+            ComparisonEffect::Fetch { request_id, keys } => match self.pull_keys(&keys).await {
                 Some(changed_count) => {
                     state_machine.handle_fetched(request_id, changed_count, now_ms())
                 }
                 None => state_machine.handle_failure(request_id),
             },
-            ExchangeEffect::Send { request_id, keys } => match self.push_keys(&keys).await {
+            ComparisonEffect::Send { request_id, keys } => match self.push_keys(&keys).await {
                 Some(sent_count) => state_machine.handle_sent(request_id, sent_count, now_ms()),
                 None => state_machine.handle_failure(request_id),
             },
@@ -291,8 +293,8 @@ impl Comparison {
             let remote_fingerprints: BTreeMap<IndexKey, u64> =
                 self.parse_digests(digests)?.into_iter().collect();
 
-            let fingerprints = self.repair.local_fingerprints(chunk.to_vec()).await.ok()?;
-            for (key, local_fingerprint) in chunk.iter().zip(fingerprints) {
+            let fingerprint_results = self.repair.local_fingerprints(chunk.to_vec()).await.ok()?;
+            for (key, local_fingerprint) in chunk.iter().zip(fingerprint_results) {
                 let pair = FingerprintPair {
                     local: local_fingerprint.ok()?,
                     remote: remote_fingerprints.get(key).copied(),
@@ -319,13 +321,15 @@ impl Comparison {
     async fn pull_keys(&self, keys: &[IndexKey]) -> Option<usize> {
         let counters = &self.repair.counters;
         // Dropping the sender would cancel the fetch, so hold it until this function returns.
-        let (_cancel_guard, cancel) = watch::channel(());
+        let (_cancel_guard, cancel_receiver) = watch::channel(());
         let transfer = PartitionTransfer::new(&self.repair.handoff, &self.view, self.partition);
 
         let mut changed_count = 0;
         for chunk in keys.chunks(HANDOFF_PAGE_OBJECTS) {
             let fingerprints_before = self.readable_fingerprints(chunk.to_vec()).await?;
-            let received_bytes = transfer.fetch_keys(self.peer, chunk, &cancel).await?;
+            let received_bytes = transfer
+                .fetch_keys(self.peer, chunk, &cancel_receiver)
+                .await?;
             let fingerprints_after = self.readable_fingerprints(chunk.to_vec()).await?;
 
             let changed_in_chunk = fingerprints_before

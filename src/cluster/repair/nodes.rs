@@ -182,7 +182,7 @@ impl Repair {
         }
 
         let view = self.control.view();
-        let bytes_of = |partition: &PartitionId| {
+        let partition_size = |partition: &PartitionId| {
             self.partition_totals(&view, *partition)
                 .map_or(0, |totals| totals.bytes)
         };
@@ -194,9 +194,9 @@ impl Repair {
             pair_count: differing_copies.len(),
             pair_bytes: differing_copies
                 .iter()
-                .map(|(partition, ..)| bytes_of(partition))
+                .map(|(partition, ..)| partition_size(partition))
                 .sum(),
-            partition_bytes: partitions.iter().map(bytes_of).sum(),
+            partition_bytes: partitions.iter().map(partition_size).sum(),
             last_found_ms,
         };
 

@@ -41,11 +41,11 @@ enum RestartBlocker {
     #[error(transparent)]
     Configuration(#[from] ConfigCheckError),
     #[error("{machine} cannot check its disk: {why}")]
-    Unanswered { machine: String, why: String },
+    DiskCheckUnavailable { machine: String, why: String },
     #[error("the other machines have not yet found their disks intact")]
     DisksUnverified,
     #[error(transparent)]
-    Restart(NodeError),
+    RestartFailed(NodeError),
 }
 
 pub struct MissingFilesRecovery {
@@ -89,7 +89,7 @@ impl MissingFilesRecovery {
         {
             tracing::warn!(%error, "the restart for a recovery failed");
             tokio::time::sleep(RETRY_DELAY).await;
-            return Err(RestartBlocker::Restart(error));
+            return Err(RestartBlocker::RestartFailed(error));
         }
         Ok(())
     }
@@ -106,7 +106,7 @@ impl MissingFilesRecovery {
             .await;
 
         if let Some(Unanswered { machine, why }) = unanswered.into_iter().next() {
-            return Err(RestartBlocker::Unanswered { machine, why });
+            return Err(RestartBlocker::DiskCheckUnavailable { machine, why });
         }
         if intact_flags.contains(&false) {
             return Err(RestartBlocker::DisksUnverified);

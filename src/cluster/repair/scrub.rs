@@ -98,10 +98,10 @@ pub struct Scrubber {
     /// partitions, and this set ensures that it is checked only once.
     passed_checks: Mutex<BTreeSet<DiskCheckId>>,
     full_check: Mutex<FullCheck>,
-    scrubbed_partitions: AtomicU64,
+    scrubbed_partition_count: AtomicU64,
     scrubbed_bytes: AtomicU64,
     mismatch_count: AtomicU64,
-    salvaged_tables: AtomicU64,
+    salvaged_table_count: AtomicU64,
 }
 
 impl Scrubber {
@@ -115,10 +115,10 @@ impl Scrubber {
             failed_partitions: Mutex::default(),
             passed_checks: Mutex::default(),
             full_check: Mutex::default(),
-            scrubbed_partitions: AtomicU64::default(),
+            scrubbed_partition_count: AtomicU64::default(),
             scrubbed_bytes: AtomicU64::default(),
             mismatch_count: AtomicU64::default(),
-            salvaged_tables: AtomicU64::default(),
+            salvaged_table_count: AtomicU64::default(),
         }
     }
 
@@ -163,9 +163,12 @@ impl Scrubber {
         };
 
         self.passed_checks.lock().clear();
-        let salvaged_before = self.salvaged_tables.load(Ordering::Relaxed);
+        let salvaged_before = self.salvaged_table_count.load(Ordering::Relaxed);
         let repairs_before = self.store.damage().repair_count();
-        if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
+        if let Err(error) = self
+            .check_and_repair_files(partition, Priority::Urgent)
+            .await
+        {
             self.record_failure(partition, &error);
         }
         self.request_scrub(partition);
@@ -173,7 +176,9 @@ impl Scrubber {
         let has_found_nothing = self.store.damage().repair_count() == repairs_before;
         // If something was repaired but no table was rewritten, the damage was in a chunk file.
         // Such a file holds chunks of all partitions, so the other partitions need a check too.
-        if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged_before {
+        if !has_found_nothing
+            && self.salvaged_table_count.load(Ordering::Relaxed) == salvaged_before
+        {
             *self.full_check.lock() = FullCheck::Requested;
         }
 
@@ -194,7 +199,10 @@ impl Scrubber {
 
         self.passed_checks.lock().clear();
         for partition in PartitionId::all() {
-            if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
+            if let Err(error) = self
+                .check_and_repair_files(partition, Priority::Urgent)
+                .await
+            {
                 self.record_failure(partition, &error);
                 *last_checked_at = Some(time::mono());
                 return;
@@ -243,7 +251,10 @@ impl Scrubber {
         let started_at = time::mono();
         self.passed_checks.lock().clear();
         for partition in PartitionId::all() {
-            if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
+            if let Err(error) = self
+                .check_and_repair_files(partition, Priority::Urgent)
+                .await
+            {
                 self.record_failure(partition, &error);
                 break;
             }
@@ -310,7 +321,8 @@ impl Scrubber {
         }
         self.failed_partitions.lock().remove(&partition);
         self.requested_partitions.lock().remove(partition);
-        self.scrubbed_partitions.fetch_add(1, Ordering::Relaxed);
+        self.scrubbed_partition_count
+            .fetch_add(1, Ordering::Relaxed);
         true
     }
 
@@ -322,7 +334,7 @@ impl Scrubber {
         // An urgent scrub skips the file checksums, because its result (a Merkle tree or a gap's
         // extent) is needed soon. The next pass verifies them.
         if priority == Priority::Routine {
-            self.check_tables(partition, priority).await?;
+            self.check_and_repair_files(partition, priority).await?;
         }
 
         loop {
@@ -334,7 +346,7 @@ impl Scrubber {
     }
 
     /// Compares the files of a partition with their checksums, and repairs the damaged ones.
-    async fn check_tables(
+    async fn check_and_repair_files(
         &self,
         partition: PartitionId,
         priority: Priority,
@@ -388,7 +400,7 @@ impl Scrubber {
                 continue;
             }
 
-            match (self.check_table(check, priority).await, check_id) {
+            match (self.run_check_with_retry(check, priority).await, check_id) {
                 (Ok(()), _) => _ = self.passed_checks.lock().insert(check_id),
                 (Err(NodeError::Corrupt { detail }), DiskCheckId::Table(table)) => {
                     tracing::error!(detail, "a table of the index is damaged");
@@ -423,7 +435,7 @@ impl Scrubber {
         })
         .await?;
 
-        self.salvaged_tables
+        self.salvaged_table_count
             .fetch_add(table_count, Ordering::Relaxed);
         self.failed_partitions.lock().clear();
         Ok(())
@@ -431,17 +443,25 @@ impl Scrubber {
 
     /// Runs one check of a table or of chunks. The check fails only if two reads fail, so that a
     /// transient disk controller error does not cause a repair.
-    async fn check_table(&self, check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
-        let Err(error) = self.read_table(check.clone(), priority).await else {
+    async fn run_check_with_retry(
+        &self,
+        check: DiskCheck,
+        priority: Priority,
+    ) -> Result<(), NodeError> {
+        let Err(error) = self.run_check_once(check.clone(), priority).await else {
             return Ok(());
         };
 
         tracing::warn!(%error, "a table of the index failed its check, and is read again");
         tokio::time::sleep(POLL_INTERVAL).await;
-        self.read_table(check, priority).await
+        self.run_check_once(check, priority).await
     }
 
-    async fn read_table(&self, mut check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
+    async fn run_check_once(
+        &self,
+        mut check: DiskCheck,
+        priority: Priority,
+    ) -> Result<(), NodeError> {
         loop {
             let store = Arc::clone(&self.store);
             let check_page = move || Ok(store.check_page(check)?);
@@ -507,7 +527,7 @@ impl Scrubber {
             (
                 "ringfort_survey_partitions_total",
                 "Partitions that the scrub has read.",
-                load_count(&self.scrubbed_partitions),
+                load_count(&self.scrubbed_partition_count),
             ),
             (
                 "ringfort_survey_bytes_total",
@@ -527,7 +547,7 @@ impl Scrubber {
             (
                 "ringfort_salvaged_tables_total",
                 "Damaged tables that were replaced by their readable part.",
-                load_count(&self.salvaged_tables),
+                load_count(&self.salvaged_table_count),
             ),
             (
                 "ringfort_unreadable_partitions",

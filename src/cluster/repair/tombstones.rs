@@ -16,7 +16,7 @@ use ringfort_base::time::{self, MonotonicTime, WallTime};
 use crate::cleanup::CleanupJob;
 use crate::repair::{Repair, add_count};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_kv::mint::op_expiry_clock;
+use ringfort_kv::mint::current_dedup_clock;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::purge;
 use ringfort_proto::cluster::purge::sweep::{self, DueRow, Sweep};
@@ -105,7 +105,7 @@ impl Repair {
     /// started cannot tell yet which of those ids have expired.
     fn may_start_purge(&self, view: &View, partition: PartitionId) -> bool {
         view.assignment(partition).current.owners.first() == Some(&self.cluster.identity.node)
-            && !op_expiry_clock().has_just_started
+            && !current_dedup_clock().has_just_started
             && self.is_purgeable(view, partition)
             && self
                 .other_members(view)
@@ -377,7 +377,7 @@ impl Repair {
                 && let Some(bucket) = view.bucket_info(row.key.bucket())
                 && !(bucket.kind.is_strong()
                     && purge::may_have_running_proposal(&object, WallTime::now().as_millis()))
-                && purge::may_purge(&object, op_expiry_clock(), removal_time)
+                && purge::may_purge(&object, current_dedup_clock(), removal_time)
                 && view.tombstone_retention_left_ms(&row.key, &object, removal_time) == 0
                 && self.is_backed_up(&row.key, object.fingerprint())
             {
@@ -423,14 +423,14 @@ impl Repair {
         self.store
             .raise_purged_timestamp(partition, highest_timestamp);
         let highest_purged = self.store.highest_purged_timestamp(partition);
-        let save = self.cluster.change_ring_state(move |ring_state| {
+        let pending_save = self.cluster.change_ring_state(move |ring_state| {
             let saved_floor = ring_state.purge_floors.entry(partition).or_default();
             *saved_floor = purge_floor.max(*saved_floor);
             ring_state
                 .highest_purged_timestamps
                 .extend(highest_purged.map(|timestamp| (partition, timestamp)));
         });
-        save.await.is_ok()
+        pending_save.await.is_ok()
     }
 
     /// Handles the first phase of a purge. Checks the proposed tombstones, raises the purge floor,
@@ -444,7 +444,8 @@ impl Repair {
     ) -> Response {
         // A node that has just started would agree to no tombstone (see `may_start_purge`).
         // Refusing the whole request instead saves a disk sync, and makes the peer retry sooner.
-        let is_ready = self.is_purgeable(view, partition) && !op_expiry_clock().has_just_started;
+        let is_ready =
+            self.is_purgeable(view, partition) && !current_dedup_clock().has_just_started;
         if !is_ready || tombstones.len() > BATCH_LEN_MAX || purge_floor == u64::MAX {
             return Response::Refused(RefusalReason::Unavailable);
         }
@@ -543,7 +544,11 @@ impl Repair {
         match newest_object {
             Some(object) if is_owned => {
                 let agrees = store.has_durable_fingerprint(key, fingerprint)
-                    && purge::may_purge(&object, op_expiry_clock(), self.clock.time_for_removal())
+                    && purge::may_purge(
+                        &object,
+                        current_dedup_clock(),
+                        self.clock.time_for_removal(),
+                    )
                     && self.is_backed_up(key, fingerprint);
                 if agrees {
                     *highest_timestamp = object.highest_stamp().max(*highest_timestamp);
@@ -559,12 +564,12 @@ impl Repair {
     /// restore would bring the deleted value back. May block on disk I/O.
     fn is_backed_up(&self, key: &IndexKey, fingerprint: u64) -> bool {
         let state = self.control.state();
-        let positions = state
+        let backup_positions = state
             .sections
             .backup_chains
             .positions_of(self.cluster.identity.node);
         self.store
-            .is_behind_cursors(key, fingerprint, positions)
+            .is_in_every_backup_chain(key, fingerprint, backup_positions)
             .is_ok_and(|is_behind| is_behind)
     }
 
@@ -622,8 +627,9 @@ impl Worker<PurgeTaskState> for Repair {
             journal_load,
         } = state;
         if sweeps.is_empty() {
-            let sweeps_of =
-                |partition| sweep::DueSection::ALL.map(|lane| Sweep::new(partition, lane));
+            let sweeps_of = |partition| {
+                sweep::DueSection::ALL.map(|due_section| Sweep::new(partition, due_section))
+            };
             sweeps.extend(PartitionId::all().flat_map(sweeps_of));
         }
         let failures = &self.handoff.cleanup_failures;

@@ -13,7 +13,7 @@ impl RingView {
     /// the data. If no partition lacks such a copy on any node, returns the count in `node`'s
     /// pending transfer instead.
     pub fn arriving_at(&self, node: NodeId) -> usize {
-        if self.partitions_missing_a_copy() == 0 {
+        if self.incomplete_partition_count() == 0 {
             let transfer = self.transfers.iter().find(|transfer| transfer.to == node);
             return transfer.map_or(0, |transfer| transfer.partitions);
         }
@@ -24,10 +24,10 @@ impl RingView {
             .count()
     }
 
-    /// Returns `partitions_missing_a_copy`, or if that is 0, the number of partitions that are
+    /// Returns `incomplete_partition_count`, or if that is 0, the number of partitions that are
     /// changing owners.
     pub fn moving_partition_count(&self) -> usize {
-        match self.partitions_missing_a_copy() {
+        match self.incomplete_partition_count() {
             0 => self.phases.dual_write + self.phases.read_next,
             missing_count => missing_count,
         }
@@ -36,15 +36,15 @@ impl RingView {
     /// The number of partitions whose data is missing on one of their first three owners. Three is
     /// the default replica count. Buckets with more replicas may still be moving data when this is
     /// 0.
-    fn partitions_missing_a_copy(&self) -> usize {
+    fn incomplete_partition_count(&self) -> usize {
         let partitions = self.partitions.iter();
         partitions
-            .filter(|partition| awaits_copy(&partition.current, partition.next.as_ref()))
+            .filter(|partition| any_owner_needs_copy(&partition.current, partition.next.as_ref()))
             .count()
     }
 }
 
-fn awaits_copy(current: &ListView, next: Option<&ListView>) -> bool {
+fn any_owner_needs_copy(current: &ListView, next: Option<&ListView>) -> bool {
     let owners = &next.unwrap_or(current).owners;
     owners.iter().any(|id| node_needs_copy(current, next, *id))
 }
@@ -59,7 +59,7 @@ fn node_needs_copy(current: &ListView, next: Option<&ListView>, id: NodeId) -> b
 
 #[cfg(test)]
 mod tests {
-    use super::{ListView, NodeId, awaits_copy, node_needs_copy};
+    use super::{ListView, NodeId, any_owner_needs_copy, node_needs_copy};
 
     fn list(owners: &[u64], synced: &[u64]) -> ListView {
         ListView {
@@ -74,9 +74,9 @@ mod tests {
         let before = list(&[4, 1, 2], &[1, 2, 4]);
         let after = list(&[3, 1, 2], &[1, 2]);
 
-        assert!(awaits_copy(&before, Some(&after)));
-        assert!(awaits_copy(&after, None));
-        assert!(!awaits_copy(&before, Some(&list(&[1, 2, 4], &[]))));
+        assert!(any_owner_needs_copy(&before, Some(&after)));
+        assert!(any_owner_needs_copy(&after, None));
+        assert!(!any_owner_needs_copy(&before, Some(&list(&[1, 2, 4], &[]))));
     }
 
     #[test]

@@ -125,7 +125,7 @@ pub(crate) enum ValueError {
     #[error("must be from 1s to 1h, or off")]
     IncrementInterval,
     #[error("`{value}` is neither a time from 1h on, such as 30d, nor a number from 1 on")]
-    BackupCount { value: String },
+    BackupRetention { value: String },
     #[error("must have at most 63 characters A-Z a-z 0-9 . _ -")]
     Name,
     #[error("must not be a number: nodes have numbers already")]

@@ -49,6 +49,7 @@ struct ObjectsPage {
     failure: Option<String>,
 }
 
+/// Pretty-prints JSON. Returns the text unchanged if it cannot be parsed.
 fn indented(json: &str) -> String {
     serde_json::from_str::<Value>(json).map_or_else(
         |_nesting_error| json.to_owned(),
@@ -56,6 +57,7 @@ fn indented(json: &str) -> String {
     )
 }
 
+/// Returns the URL of the page that shows one object.
 fn link(class: &str, id: &str) -> String {
     format!("{PAGE_PATH}?class={class}&id={}", show::escaped(id))
 }

@@ -25,11 +25,14 @@ pub struct ServerForm {
 }
 
 impl ServerForm {
-    pub fn from_stored(node: &Node, name: &str) -> Self {
+    pub fn from_stored(node: &Node, server_name: &str) -> Self {
         let mut form = Self::default();
-        if let Some(server) = stored_server(node, name) {
+        if let Some(server) = stored_server(node, server_name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
-            form.secrets_tag = node.control.state().secrets_tag(Editable::Server, name);
+            form.secrets_tag = node
+                .control
+                .state()
+                .secrets_tag(Editable::Server, server_name);
             if !form.has_path {
                 form.url = server.url;
             }
@@ -39,8 +42,14 @@ impl ServerForm {
     }
 }
 
-fn stored_server(node: &Node, name: &str) -> Option<Server> {
-    node.control.state().sections.app.servers.get(name).cloned()
+fn stored_server(node: &Node, server_name: &str) -> Option<Server> {
+    node.control
+        .state()
+        .sections
+        .app
+        .servers
+        .get(server_name)
+        .cloned()
 }
 
 /// Saves the form, and returns whether anything has changed.
@@ -48,7 +57,7 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
     node.control.catch_up_if_possible().await;
     let old_server = stored_server(node, form.text("name"));
     let non_empty_field =
-        |name| Some(form.text(name).trim().to_owned()).filter(|text| !text.is_empty());
+        |field_name| Some(form.text(field_name).trim().to_owned()).filter(|text| !text.is_empty());
 
     let url = non_empty_field("url")
         .or_else(|| old_server.as_ref().map(|server| server.url.clone()))
@@ -100,9 +109,9 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
 pub async fn send_test_request(
     node: &Node,
     caller: &Caller,
-    name: &str,
+    server_name: &str,
 ) -> Result<(&'static str, String), NodeError> {
-    let http_status = node.app.test_server(caller, name).await?;
+    let http_status = node.app.test_server(caller, server_name).await?;
     let (css_class, meaning) = match http_status {
         ..300 => ("ok", "It accepts the call."),
         401 | 403 => ("bad", "It refuses the secret, or does not allow this path."),
@@ -113,6 +122,6 @@ pub async fn send_test_request(
     };
     Ok((
         css_class,
-        format!("Server {name} responded to HEAD on its URL with {http_status}. {meaning}"),
+        format!("Server {server_name} responded to HEAD on its URL with {http_status}. {meaning}"),
     ))
 }

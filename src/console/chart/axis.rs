@@ -34,9 +34,9 @@ pub struct Tick {
 }
 
 /// Returns at least three evenly spaced values for the vertical axis, in descending order. The
-/// first is at or above `highest`, and the last is 0.
-pub(super) fn grid_values(unit: Unit, highest: f64) -> Vec<f64> {
-    let step_min = highest / f64::from(STEPS_MAX);
+/// first is at or above `data_max`, and the last is 0.
+pub(super) fn grid_values(unit: Unit, data_max: f64) -> Vec<f64> {
+    let step_min = data_max / f64::from(STEPS_MAX);
     // Each unit has a minimum step. With a smaller step, neighbouring labels would round to the
     // same text.
     let step = match unit {
@@ -46,7 +46,7 @@ pub(super) fn grid_values(unit: Unit, highest: f64) -> Vec<f64> {
     };
 
     let step_count = (2..STEPS_MAX)
-        .find(|step_count| f64::from(*step_count) * step >= highest)
+        .find(|step_count| f64::from(*step_count) * step >= data_max)
         .unwrap_or(STEPS_MAX);
     (0..=step_count)
         .rev()
@@ -74,7 +74,7 @@ pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
         .unwrap_or(step_ms_min.next_multiple_of(DAY_MS));
 
     // `label_range` is the part of the RFC 3339 time that the label shows.
-    let (form, label_range) = match step_ms {
+    let (precision, label_range) = match step_ms {
         ..MINUTE_MS => ("second", 11..19),
         MINUTE_MS..DAY_MS => ("minute", 11..16),
         DAY_MS.. => ("day", 5..10),
@@ -89,7 +89,7 @@ pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
             .get(label_range.clone())
             .unwrap_or_default()
             .to_owned(),
-        form,
+        form: precision,
         has_room: (at_ms - begin_ms) * 7 > span_ms,
     };
 

@@ -197,7 +197,7 @@ impl Editor {
     ///
     /// If the user changed only the content or only the expiry, the other is taken from the stored
     /// value, because the form may not show it exactly.
-    fn write_if_changed(
+    fn to_write_if_changed(
         &self,
         target: &EditedKey,
         value: Option<&ReadValue>,
@@ -459,7 +459,7 @@ pub async fn save(
 
     let save_future = async {
         let value = target.read(&node).await?;
-        let Some(write) = editor.write_if_changed(&target, value.as_ref())? else {
+        let Some(write) = editor.to_write_if_changed(&target, value.as_ref())? else {
             return Ok("same");
         };
         let result = store_if_unchanged(&node, &context, &target, write, &editor.base).await;

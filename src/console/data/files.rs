@@ -52,6 +52,7 @@ struct FilesPage {
 }
 
 struct FileRow {
+    /// The key as it is displayed, shortened if it is long.
     name: String,
     /// The key, percent-encoded for a URL.
     escaped_key: String,

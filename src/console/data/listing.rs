@@ -20,7 +20,7 @@ use ringfort_runtime::error::NodeError;
 
 /// The row limit of the trial search that precedes a newest-first search. The trial shows whether
 /// the full search can use an index.
-const PROBE_ROWS: usize = 16;
+const TRIAL_SEARCH_ROWS: usize = 16;
 /// The bookkeeping fields that Ringfort stores with each stateful object of the deployed app. The
 /// table hides them, because their columns would push the app's fields off the screen.
 const INTERNAL_FIELDS: [&str; 5] = ["due", "format", "wake_at", "out", "done"];
@@ -156,10 +156,10 @@ impl ListOptions<'_> {
             .buckets
             .get(self.bucket)
             .map(|bucket| &state.schema(bucket.id).indexes);
-        let holds_objects = indexes.is_some_and(|indexes| {
+        let holds_app_objects = indexes.is_some_and(|indexes| {
             indexes.contains_key(ALARMS_INDEX) && indexes.contains_key(due::FIELD)
         });
-        if holds_objects {
+        if holds_app_objects {
             for entry in &mut entries {
                 entry.hide_fields(&INTERNAL_FIELDS, searched_column);
             }
@@ -301,7 +301,7 @@ impl ListOptions<'_> {
         };
 
         let mut row_limit = if self.is_newest_first {
-            PROBE_ROWS
+            TRIAL_SEARCH_ROWS
         } else {
             PAGE_ROWS_MAX
         };

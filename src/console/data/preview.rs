@@ -462,10 +462,10 @@ mod tests {
         );
         assert!(text.ends_with("  gain\n"));
         // Indentation makes this JSON many times longer than the limit.
-        let nested = format!("{}1{}", "[".repeat(120), "]".repeat(120));
+        let nested_json = format!("{}1{}", "[".repeat(120), "]".repeat(120));
         let preview = render(
             "application/json",
-            nested.as_bytes(),
+            nested_json.as_bytes(),
             PreviewMode::Formatted,
             1000,
         );

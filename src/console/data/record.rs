@@ -132,14 +132,16 @@ fn collect_rows(
 /// Returns a warning that lists the strongly consistent fields missing from `value`, if any. Such
 /// fields are missing when too few machines answered the read.
 pub fn unavailable_fields_notice(value: Option<&ReadValue>) -> Option<Notice> {
-    let names = value?.unavailable_fields.join(", ");
-    if names.is_empty() {
+    let field_names = value?.unavailable_fields.join(", ");
+    if field_names.is_empty() {
         return None;
     }
 
     Some(Notice {
         kind: "warn",
-        text: format!("Too few machines answer, so these strong fields are left out: {names}."),
+        text: format!(
+            "Too few machines answer, so these strong fields are left out: {field_names}."
+        ),
     })
 }
 
@@ -159,13 +161,13 @@ impl RecordPage {
             return Vec::new();
         };
         let field_pointer = pointer::format_path(&path);
-        let is_within = |suffix: &str| suffix.is_empty() || suffix.starts_with('/');
+        let is_same_or_nested = |suffix: &str| suffix.is_empty() || suffix.starts_with('/');
         self.rows
             .iter()
             .filter(|row| {
                 row.pointer
                     .strip_prefix(&field_pointer)
-                    .is_some_and(is_within)
+                    .is_some_and(is_same_or_nested)
             })
             .collect()
     }

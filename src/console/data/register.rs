@@ -153,10 +153,10 @@ pub async fn list_ids(
         next_cursor
     };
 
-    let refused_after = query.text_or_empty("refused")?;
-    let (refused_states, refused_cursor) = node
+    let refused_start_cursor = query.text_or_empty("refused")?;
+    let (refused_states, next_refused_cursor) = node
         .registers
-        .list_refused_states(&bucket, None, refused_after, REFUSED_LISTED_MAX)
+        .list_refused_states(&bucket, None, refused_start_cursor, REFUSED_LISTED_MAX)
         .await?;
     let with_link = |view: RefusedView| {
         let id = id_bytes(view.id.as_deref(), view.id_b64.as_deref());
@@ -169,7 +169,7 @@ pub async fn list_ids(
         next_page_url: next_cursor
             .map(|cursor| format!("{list_url}&after={}", data::escape(&cursor))),
         refused_states: refused_states.into_iter().map(with_link).collect(),
-        next_refused_url: refused_cursor
+        next_refused_url: next_refused_cursor
             .map(|cursor| format!("{list_url}&refused={}", show::escaped(&cursor))),
         prefix: prefix_text,
         bucket,
@@ -194,7 +194,7 @@ async fn read_state_entry(node: &Node, bucket: &str, view: IdView) -> TableEntry
     match view.size {
         None => return TableEntry::of(listed, None),
         Some(size) if size > LISTED_STATE_BYTES_MAX => {
-            return TableEntry::with_remark(listed, "too large for this list");
+            return TableEntry::with_placeholder(listed, "too large for this list");
         }
         Some(_) => {}
     }
@@ -202,7 +202,7 @@ async fn read_state_entry(node: &Node, bucket: &str, view: IdView) -> TableEntry
     match async { node.registers.read_id(bucket, &Key::new(key)?).await }.await {
         Ok((_, Some(state))) => TableEntry::of_body(listed, &state.content_type, &state.body.0),
         Ok((_, None)) => TableEntry::of(listed, None),
-        Err(_) => TableEntry::with_remark(listed, "cannot be read now"),
+        Err(_) => TableEntry::with_placeholder(listed, "cannot be read now"),
     }
 }
 

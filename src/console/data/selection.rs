@@ -172,9 +172,9 @@ impl SelectionPage {
         context: &RequestContext,
         confirmed_keys: BTreeMap<Vec<u8>, String>,
     ) -> HandlerResult {
-        let mut keys = Vec::new();
+        let mut parsed_keys_with_tags = Vec::new();
         for (key, tag) in confirmed_keys {
-            keys.push((Key::new(key).map_err(NodeError::from)?, tag));
+            parsed_keys_with_tags.push((Key::new(key).map_err(NodeError::from)?, tag));
         }
 
         let bucket = self.bucket.as_str();
@@ -196,7 +196,7 @@ impl SelectionPage {
             })
         };
 
-        let outcomes: Vec<_> = stream::iter(keys)
+        let outcomes: Vec<_> = stream::iter(parsed_keys_with_tags)
             .map(delete_key)
             .buffered(CONCURRENCY_MAX)
             .collect()

@@ -15,7 +15,7 @@ const PLACEHOLDER_PATH: &str = "/v1/kv/bucket/key";
 
 /// The maximum length of a URL that is embedded in the programs. They read a longer URL from the
 /// environment variable `KEY_URL`, so that the page need not repeat it in every program.
-const URL_BYTES_MAX: usize = 512;
+const EMBEDDED_URL_BYTES_MAX: usize = 512;
 
 /// The example programs for one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +68,7 @@ impl KeyUrl {
     }
 
     fn is_short(&self) -> bool {
-        self.origin.len() + self.path.len() <= URL_BYTES_MAX
+        self.origin.len() + self.path.len() <= EMBEDDED_URL_BYTES_MAX
     }
 
     /// Returns the shell command that sets `KEY_URL`, if the URL is long.

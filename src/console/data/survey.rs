@@ -84,10 +84,10 @@ impl KeyScope<'_> {
                     )
                     .await
             }
-            Self::Matches(filter) => {
+            Self::Matches(search) => {
                 let (matches_page, _) = ValueSearch {
                     after: after.as_deref(),
-                    ..*filter
+                    ..*search
                 }
                 .find(node, LIST_PAGE_MAX)
                 .await?;

@@ -71,6 +71,7 @@ pub struct Heading {
 }
 
 pub struct KeyRow {
+    /// The key with its size and modification time.
     pub listed: ListedKey,
     pub url: String,
     pub key: String,
@@ -159,7 +160,7 @@ impl TableEntry {
 
     /// Returns an entry that shows a placeholder, such as `cannot be read now`, in place of its
     /// value.
-    pub fn with_remark(listed: ListedKey, remark: &str) -> Self {
+    pub fn with_placeholder(listed: ListedKey, remark: &str) -> Self {
         Self {
             listed,
             sibling_count: 1,

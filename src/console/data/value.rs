@@ -74,6 +74,7 @@ pub struct KeyPage {
     /// The displayed version of the key. The page's forms submit it, to detect a concurrent change.
     seen_version: SeenVersion,
     editor: Option<Editor>,
+    /// Whether the bucket's values can have a time to live.
     takes_ttl: bool,
     /// The URL of the `POST` action that keeps one sibling and drops the others.
     keep_url: String,

@@ -185,7 +185,7 @@ fn draw_charts(samples: &[LookView]) -> Vec<Chart> {
 
     let draw_chart = |(id, title, unit, lines)| {
         let sample_times_ms = sample_times_ms.clone();
-        let marks = Vec::new();
+        let event_marks = Vec::new();
         chart::draw(&ChartData {
             id,
             title,
@@ -194,7 +194,7 @@ fn draw_charts(samples: &[LookView]) -> Vec<Chart> {
             end_ms: last_ms,
             span_ms,
             lines,
-            marks,
+            marks: event_marks,
         })
     };
     chart_specs.into_iter().map(draw_chart).collect()

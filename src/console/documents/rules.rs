@@ -49,6 +49,7 @@ impl Rules {
             .filter(move |(_, rule)| phrase.is_in(&rule.path) || phrase.is_in(&rule.to))
     }
 
+    /// The matching rules that the page lists: the first `ROWS_MAX`.
     pub fn rows(&self) -> Vec<(usize, &Rule)> {
         self.matching().take(ROWS_MAX).collect()
     }

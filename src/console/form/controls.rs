@@ -171,7 +171,7 @@ impl PageForm {
 impl Control {
     fn parse(document: &Document<'_>, id: ElementId) -> Option<Self> {
         let element = &document[id];
-        let kind = match (element.name, element.attr("type").as_deref()) {
+        let kind = match (element.tag_name, element.attr("type").as_deref()) {
             _ if element.has_attr("disabled") => return None,
             _ if element.has_attr("data-secret") => ControlKind::Secret,
             ("button", _) => ControlKind::Button,

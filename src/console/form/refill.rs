@@ -48,7 +48,7 @@ pub fn show_refusal(
     ]
     .concat();
     for id in related_elements {
-        if document[id].name == "details" {
+        if document[id].tag_name == "details" {
             document[id].toggle_attr("open", true);
         }
     }
@@ -218,11 +218,11 @@ fn mark_invalid(
         .into_iter()
         .take_while(|id| *id != form.element);
     let container = ancestors_in_form
-        .find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
+        .find(|id| document[*id].tag_name == "fieldset" || document[*id].has_class("field"));
     match container {
         // In a fieldset, insert the reason at the start. The browser scrolls to the focused first
         // control, so a reason at the end could be off the screen.
-        Some(container) if document[container].name == "fieldset" => {
+        Some(container) if document[container].tag_name == "fieldset" => {
             document.prepend(container, reason_html(problem, ""))
         }
         _ => document.append(container.unwrap_or(form.element), reason_html(problem, "")),

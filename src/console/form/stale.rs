@@ -24,10 +24,10 @@ use ringfort_http::problem::Problem;
 pub const SHOWN_DIGESTS_FIELD: &str = "_shown";
 /// The name of the hidden field whose value changes if the edited resource is removed and created
 /// again.
-pub const IDENTITY_FIELD: &str = "identity";
+pub const RESOURCE_GENERATION_FIELD: &str = "identity";
 /// The name of the hidden field whose value changes if one of the edited resource's secrets
 /// changes.
-pub const SECRETS_FIELD: &str = "stored";
+pub const SECRETS_VERSION_FIELD: &str = "stored";
 /// The problem code for a form that conflicts with somebody else's newer change.
 pub const CONFLICT_CODE: &str = "condition_failed";
 
@@ -51,11 +51,16 @@ pub fn version_field(name: &str, tag: &str) -> Safe<String> {
 /// Fails if somebody has changed a field's stored value since the form was shown, unless the new
 /// value equals the submitted one. `document` is the freshly rendered page.
 pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
-    // Report the most informative conflict first. The identity field comes first, because a
+    // Report the most informative conflict first. The generation field comes first, because a
     // recreated resource explains all other differences. The secrets field comes last, because it
     // does not show what changed.
     let mut field_names = Vec::from_iter(checked_field_names(form));
-    field_names.sort_by_key(|name| (*name != IDENTITY_FIELD, *name == SECRETS_FIELD));
+    field_names.sort_by_key(|name| {
+        (
+            *name != RESOURCE_GENERATION_FIELD,
+            *name == SECRETS_VERSION_FIELD,
+        )
+    });
 
     let mut conflicting_fields = field_names.into_iter().filter(|name| {
         let current_digest = digest(name, form.values(document, name));
@@ -70,9 +75,9 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
         .controls
         .iter()
         .any(|control| control.name == name && control.kind.is_visible());
-    let mut detail = if name == IDENTITY_FIELD {
+    let mut detail = if name == RESOURCE_GENERATION_FIELD {
         "somebody replaced this after you opened the form; nothing was changed; check what this page shows now before you try again".into()
-    } else if name == SECRETS_FIELD {
+    } else if name == SECRETS_VERSION_FIELD {
         "somebody changed a secret or an address that this form does not show; nothing was saved; if you enter one and save again, it replaces theirs".into()
     } else if !is_visible {
         "somebody changed this after you opened the form; nothing was saved; check what this page shows now before you save again".into()

@@ -83,16 +83,16 @@ pub async fn finish(
     }
 
     // Ignore unknown query parameters, because providers add their own.
-    let parameter = |name| {
+    let optional_parameter = |name| {
         query::parameter_bytes(&uri, name)
             .map(|value| value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     };
     let callback_params = CallbackParams {
-        state: parameter("state")?,
-        code: parameter("code")?,
-        issuer: parameter("iss")?,
-        error: parameter("error")?,
-        error_description: parameter("error_description")?,
+        state: optional_parameter("state")?,
+        code: optional_parameter("code")?,
+        issuer: optional_parameter("iss")?,
+        error: optional_parameter("error")?,
+        error_description: optional_parameter("error_description")?,
     };
 
     let cluster_id = node.cluster.identity.cluster;

@@ -163,7 +163,7 @@ fn member_details(node: &Node, member: MemberView) -> MemberDetails {
         .map(|partition| partition.id.0)
         .collect();
 
-    let may_return = node.ring.may_return_reason(id);
+    let may_return_reason = node.ring.may_return_reason(id);
     let is_outgoing = |partition: &&PartitionView| {
         partition
             .next
@@ -183,8 +183,8 @@ fn member_details(node: &Node, member: MemberView) -> MemberDetails {
         incoming_partition_count: ring
             .nodes
             .iter()
-            .find(|share| share.id == id)
-            .map_or(0, |share| share.incoming_partitions),
+            .find(|ring_node| ring_node.id == id)
+            .map_or(0, |ring_node| ring_node.incoming_partitions),
         outgoing_partition_count: ring
             .partitions
             .iter()
@@ -199,23 +199,27 @@ fn member_details(node: &Node, member: MemberView) -> MemberDetails {
         unreceived_partition_count: ring.arriving_at(id),
         is_handoff_paused: ring.pause.is_some(),
         past_states: node.membership.status_history_of(id),
-        other_owner_count: ring.nodes.iter().filter(|share| share.id != id).count(),
+        other_owner_count: ring
+            .nodes
+            .iter()
+            .filter(|ring_node| ring_node.id != id)
+            .count(),
         is_last_undrained: node
             .cluster
             .undrained_nodes()
             .iter()
             .all(|other_id| *other_id == id),
         is_leaving: member.membership_state == MemberState::Leaving,
-        is_up: may_return == Some(MayReturnReason::IsUp),
+        is_up: may_return_reason == Some(MayReturnReason::IsUp),
         loss_note: describe_loss(node.ring.partitions_held_only_by(id)),
-        may_return_warning: may_return.and_then(|may_return| may_return_warning(node, may_return)),
+        may_return_warning: may_return_reason.and_then(|reason| may_return_warning(node, reason)),
         member,
     }
 }
 
-fn may_return_warning(node: &Node, may_return: MayReturnReason) -> Option<String> {
+fn may_return_warning(node: &Node, may_return_reason: MayReturnReason) -> Option<String> {
     let format_age = |ms: u64| units::duration(ms / 1000);
-    let reason = match may_return {
+    let reason = match may_return_reason {
         MayReturnReason::IsUp => return None,
         MayReturnReason::IsLeaving => {
             return Some("It is restarting. Wait until it is back.".to_owned());
@@ -322,7 +326,7 @@ fn format_ranges(ids: &[u8]) -> String {
 fn new_page(node: &Node, context: &RequestContext, member: MemberView) -> MemberPage {
     let title = format!("Machine {}", member.name);
     let ring = node.ring.view();
-    let is_owner = |id: NodeId| ring.nodes.iter().any(|share| share.id == id);
+    let is_owner = |id: NodeId| ring.nodes.iter().any(|ring_node| ring_node.id == id);
     let replacement_candidates = node
         .membership
         .list()

@@ -27,7 +27,7 @@ use ringfort_observe::crash::Report;
 use ringfort_observe::logline::text;
 use ringfort_proto::access::scope::Need;
 
-const REPORT_PARAM: Param = Param::from_pattern("/crashes/{id}");
+const CRASH_ID_PARAM: Param = Param::from_pattern("/crashes/{id}");
 
 #[derive(Template)]
 #[template(path = "rescue/overview.html")]
@@ -112,7 +112,7 @@ pub async fn crash(
     context: RequestContext,
     uri: Uri,
 ) -> HandlerResult {
-    let report = rescue.crash_report(&REPORT_PARAM.extract(&uri)?).await?;
+    let report = rescue.crash_report(&CRASH_ID_PARAM.extract(&uri)?).await?;
     let page = RescueFrame::new(&rescue, &context, crashes::LIST_PATH, "Crash report");
     let parts = crashes::report_sections(&report);
     page::render(&CrashPage {

@@ -43,6 +43,7 @@ pub(super) struct BackupsPage {
     s3_notes: Vec<String>,
     /// Whether the cluster has a recent backup.
     coverage: CoverageView,
+    /// The periods of time to which the cluster can be restored.
     spans: Vec<RestorableSpan>,
     has_restore_result: bool,
     /// Set while this cluster is a copy that was restored from another cluster's backup. Cleared

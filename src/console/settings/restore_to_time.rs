@@ -9,7 +9,7 @@ use super::backups::PROGRESS_PATH;
 use crate::form::{self, Form};
 use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use crate::{advice, show};
-use ringfort_backup::chain::catalog::{Origin, RestorableSpan};
+use ringfort_backup::chain::catalog::{BackupSelector, RestorableSpan};
 use ringfort_backup::restore::RestoreOptions;
 use ringfort_backup::restore::listed::without_progress;
 use ringfort_backup::restore::to_time::{RestorePlan, RestoreToTime};
@@ -74,15 +74,14 @@ pub fn url_before(entry: &EntryView, state: &ControlState) -> Option<String> {
 /// Parses the form that previews a restore, or the form that starts it. Returns `None` if no time
 /// was entered.
 fn parse_request(node: &Node, form: &Form) -> Result<Option<RestoreToTime>, Problem> {
-    let Some(text) = form.non_empty("at") else {
+    let Some(time_text) = form.non_empty("at") else {
         return Ok(None);
     };
     // A time without an offset is read as UTC, as the hint below the form field states.
-    let at = form
-        .period("at")
-        .ok()
-        .flatten()
-        .map_or_else(|| text.to_owned(), |period| time::rfc3339(period.first_ms));
+    let at = form.period("at").ok().flatten().map_or_else(
+        || time_text.to_owned(),
+        |period| time::rfc3339(period.first_ms),
+    );
     let at_ms = node.backups.parse_restore_time(&at)?;
 
     // The `source` field selects the backup to restore from, in the format `PLACE/CLUSTER`.
@@ -90,10 +89,10 @@ fn parse_request(node: &Node, form: &Form) -> Result<Option<RestoreToTime>, Prob
         .non_empty("source")
         .map(|source| source.split_once('/'))
     {
-        None => Origin::default(),
+        None => BackupSelector::default(),
         Some(source) => {
             let (place, cluster) = source.unwrap_or_default();
-            Origin {
+            BackupSelector {
                 place: Some(
                     place
                         .parse()

@@ -127,6 +127,7 @@ fn describe_progress(machine: &MachineView) -> (&'static str, &'static str) {
     }
 }
 
+/// Whether the machine's upgrade has ended, in success or in a rollback.
 fn has_result(machine: &MachineView) -> bool {
     matches!(machine.state, MachineState::Updated | MachineState::Failed)
 }

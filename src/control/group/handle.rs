@@ -302,7 +302,7 @@ impl Inner {
         let has_majority = self
             .contact_age()
             .is_some_and(|age| age < CONTROL_LEASE + CONTROL_LEASE);
-        has_majority && self.log.stalled_for() < LEADER_DISK_STALL_MAX
+        has_majority && self.log.current_write_duration() < LEADER_DISK_STALL_MAX
     }
 
     /// Resets the election timer after a message from a leader, unless the leader's ballot is

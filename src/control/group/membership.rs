@@ -43,14 +43,14 @@ impl Group {
         members: &BTreeMap<NodeId, Candidate>,
         live_nodes: &BTreeSet<NodeId>,
     ) -> Result<Option<VoterChange>, ReconcileError> {
-        let downtime_ms = self.0.track_downtime(members, live_nodes);
+        let downtime_ms_by_node = self.0.track_downtime(members, live_nodes);
         if self.0.leader_ballot().is_none() {
             return Ok(None);
         }
 
         let Some(change) = voters::next_change(
             members,
-            &downtime_ms,
+            &downtime_ms_by_node,
             &self.0.current_membership(),
             self.0.local_id,
         ) else {

@@ -175,12 +175,12 @@ impl Inner {
     /// because the old leader may be reachable again.
     async fn wait_for_new_leader(&self, previous_leader: Option<u64>, deadline: Instant) {
         let mut metrics = self.raft.metrics();
-        let new_leader = metrics.wait_for(|metrics| {
+        let leader_change = metrics.wait_for(|metrics| {
             metrics.current_leader.is_some() && metrics.current_leader != previous_leader
         });
         let _changed_or_elapsed = timeout(
             CONTROL_HEARTBEAT_INTERVAL.min(time_left(deadline)),
-            new_leader,
+            leader_change,
         )
         .await;
     }
@@ -400,10 +400,12 @@ impl Inner {
     /// Returns the outcome to report when leadership was not confirmed in time. The outcome names
     /// the likely cause.
     fn unconfirmed_leadership_failure(&self) -> ProposalOutcome {
-        unavailable(if self.log.stalled_for() >= CONTROL_HEARTBEAT_INTERVAL {
-            SLOW_DISK
-        } else {
-            NO_MAJORITY
-        })
+        unavailable(
+            if self.log.current_write_duration() >= CONTROL_HEARTBEAT_INTERVAL {
+                SLOW_DISK
+            } else {
+                NO_MAJORITY
+            },
+        )
     }
 }

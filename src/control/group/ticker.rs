@@ -166,7 +166,7 @@ impl Ticker {
             .record_vote(Uptime::now().as_millis(), random_u64());
 
         // openraft sends no heartbeats while it waits for the disk, so send them here.
-        let disk_stall_duration = group.log.stalled_for();
+        let disk_stall_duration = group.log.current_write_duration();
         if (CONTROL_HEARTBEAT_INTERVAL..LEADER_DISK_STALL_MAX).contains(&disk_stall_duration)
             && reset_if_due(&mut self.heartbeat_sent_at, CONTROL_HEARTBEAT_INTERVAL)
         {
@@ -225,12 +225,12 @@ async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
     let response = group.client.send(peer, request, CONTROL_LEASE).await;
 
     if matches!(response, Ok(Response::PreVoteGranted(true))) && group.vote_guard().may_vote() {
-        let voters = group.members().voter_sets();
+        let voter_sets = group.members().voter_sets();
         let action = group.election_timer().handle_pre_vote_grant(
             peer,
             attempt,
             Uptime::now().as_millis(),
-            &voters,
+            &voter_sets,
             random_u64(),
         );
         if action == Some(ElectionAction::Elect) {

@@ -363,13 +363,13 @@ impl RaftNetwork<RaftTypes> for PeerConnection {
                 Ok(InstallSnapshotResponse { vote: vote.into() })
             }
             Response::ResendSnapshot => {
-                let segment = |offset| SnapshotSegmentId {
+                let segment_id_at = |offset| SnapshotSegmentId {
                     id: rpc.meta.snapshot_id.clone(),
                     offset,
                 };
                 let mismatch = SnapshotMismatch {
-                    expect: segment(0),
-                    got: segment(offset),
+                    expect: segment_id_at(0),
+                    got: segment_id_at(offset),
                 };
                 let source = RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch));
                 Err(RPCError::RemoteError(RemoteError::new(

@@ -75,7 +75,7 @@ pub fn repair_member_if_damaged(
 /// `state`). Returns an empty list for a node with peers, because its repair loses nothing.
 pub(super) fn recorded_losses(state: &State) -> Vec<String> {
     match state.audit.entries().next_back() {
-        Some(entry) if other_members(state, None).len() <= 1 => vec![entry.description.clone()],
+        Some(entry) if members_except(state, None).len() <= 1 => vec![entry.description.clone()],
         Some(_) | None => Vec::new(),
     }
 }
@@ -229,7 +229,7 @@ impl DamagedDirectory {
         let is_peer =
             |node: &NodeId| *node != local_node && !start_snapshot.state.was_removed(*node);
         let Members { voters, learners } = &start_snapshot.membership.members;
-        let mut peers = other_members(&start_snapshot.state, Some(local_node));
+        let mut peers = members_except(&start_snapshot.state, Some(local_node));
         peers.extend(
             voters
                 .iter()
@@ -487,7 +487,7 @@ impl SingleNodeRepair {
         // First raise the format level (version of the data formats) to the level that the command
         // needs. The entry that originally raised the level may be lost.
         let raise_result = match command.level().to_stored() {
-            Some(format) => new_state.apply(Command::RaiseFormatLevel(format)).map(drop),
+            Some(level) => new_state.apply(Command::RaiseFormatLevel(level)).map(drop),
             None => Ok(()),
         };
 
@@ -605,7 +605,7 @@ pub(super) fn apply_entry(snapshot: &mut Snapshot, entry: &LogEntry) {
     }
 }
 
-fn other_members(state: &State, excluded_node: Option<NodeId>) -> BTreeSet<NodeId> {
+fn members_except(state: &State, excluded_node: Option<NodeId>) -> BTreeSet<NodeId> {
     let members = state.current_members().map(|(node, _)| node);
     members
         .filter(|node| Some(*node) != excluded_node)

@@ -29,9 +29,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// unreachable.
 const TRANSIENT_FAILURES_MAX: u32 = 5;
 /// The probation fails if at least this many requests have failed and the error rate exceeds 1 in
-/// [`REQUESTS_PER_ERROR`].
+/// [`REQUESTS_PER_ERROR_MIN`].
 const ERROR_COUNT_THRESHOLD: u64 = 10;
-const REQUESTS_PER_ERROR: u64 = 50;
+const REQUESTS_PER_ERROR_MIN: u64 = 50;
 /// A release may use twice the previous release's memory, plus this margin.
 const MEMORY_MARGIN_BYTES: u64 = 512 * 1024 * 1024;
 /// The environment variable that sets the probation's duration in seconds. Only debug builds honour
@@ -166,7 +166,7 @@ async fn check_health(
     let (requests, errors) = request_and_error_counts(&get_text(client, "/metrics").await?);
     let requests = requests.saturating_sub(baseline_counts.0);
     let errors = errors.saturating_sub(baseline_counts.1);
-    if errors >= ERROR_COUNT_THRESHOLD && errors * REQUESTS_PER_ERROR > requests {
+    if errors >= ERROR_COUNT_THRESHOLD && errors * REQUESTS_PER_ERROR_MIN > requests {
         return Err(ProbationError::TooManyErrors { errors, requests });
     }
 

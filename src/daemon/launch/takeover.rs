@@ -25,13 +25,13 @@ use ringfort_base::{program, release};
 use ringfort_cli::output;
 use ringfort_cli::place::NodeArguments;
 use ringfort_diagnostics::rescue::RESCUE_ENV_VAR;
-use ringfort_runtime::program::WORKER_OF_VAR;
+use ringfort_runtime::program::SUPERVISOR_ID_VAR;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::launcher::{self, Takeover};
 use ringfort_store::{data_dir, slots};
 
 /// The environment variable with the [`LauncherState`].
-const STATE_ENV: &str = "RINGFORT_LAUNCHER_STATE";
+const LAUNCHER_STATE_ENV: &str = "RINGFORT_LAUNCHER_STATE";
 
 /// The state that a running launcher passes to the next release's launcher. For compatibility,
 /// never remove a field, and give each new field a default.
@@ -65,12 +65,12 @@ impl LauncherState {
     /// Reads the state from the environment. Returns `None` unless a launcher has replaced itself
     /// with this program through `exec`.
     pub fn inherited() -> Option<Self> {
-        let state: Self = serde_json::from_str(&std::env::var(STATE_ENV).ok()?).ok()?;
+        let state: Self = serde_json::from_str(&std::env::var(LAUNCHER_STATE_ENV).ok()?).ok()?;
         (state.pid == std::process::id()).then_some(state)
     }
 
     pub fn to_env_var(&self) -> io::Result<(&'static str, String)> {
-        Ok((STATE_ENV, serde_json::to_string(self)?))
+        Ok((LAUNCHER_STATE_ENV, serde_json::to_string(self)?))
     }
 }
 
@@ -83,7 +83,7 @@ pub fn exec_newer_release(arguments: &[OsString]) {
     // Never delegate in one of the service's child processes. Its parent has already chosen the
     // release.
     if [
-        WORKER_OF_VAR,
+        SUPERVISOR_ID_VAR,
         LAUNCHER_PID_ENV,
         PREFLIGHT_VAR,
         RESCUE_ENV_VAR,

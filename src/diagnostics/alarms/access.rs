@@ -86,11 +86,11 @@ fn describe_refused_tokens(
                     "with one that does not allow what they ask",
                 ),
             ];
-            let parts = reasons
+            let reason_texts = reasons
                 .iter()
                 .filter(|(count, _)| *count > 0)
                 .map(|(count, reason)| format!("{count} {reason}"));
-            parts.collect::<Vec<_>>().join(", ")
+            reason_texts.collect::<Vec<_>>().join(", ")
         }
     };
 

@@ -29,7 +29,7 @@ impl Alarms {
             (
                 node,
                 self.cluster
-                    .diagnose_one(node, &request, local_response)
+                    .diagnose_local_or_peer(node, &request, local_response)
                     .await,
             )
         });
@@ -76,7 +76,7 @@ impl Alarms {
             .iter()
             .filter_map(|(node, peer)| Some((*node, gossiped_codes(peer)?)))
         {
-            let name = state
+            let machine_name = state
                 .members
                 .get(&node)
                 .map_or("", |member| member.name.as_str());
@@ -89,7 +89,7 @@ impl Alarms {
                 arrival_times.insert(key, first_arrived_at);
 
                 let cause = format!(
-                    "Machine `{name}` {}, as it says itself.",
+                    "Machine `{machine_name}` {}, as it says itself.",
                     code.description()
                 );
                 let remedy = "Ask it for the details: `ringfort status`, or Activity, Timeline.";

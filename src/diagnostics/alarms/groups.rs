@@ -46,7 +46,7 @@ pub(super) fn describe_groups(groups: &[RefusalView], state: &State) -> String {
 
 /// Describes `count` refusals that have the same `cause`. The start time and the last request are
 /// taken from `group`.
-fn describe_refusals(cause: &str, count: u64, group: &RefusalView) -> String {
+fn describe_refusals(cause: &str, refusal_count: u64, group: &RefusalView) -> String {
     let RefusalView {
         first: first_refused_at,
         from: last_address,
@@ -67,7 +67,7 @@ fn describe_refusals(cause: &str, count: u64, group: &RefusalView) -> String {
         .map(|route| format!(" That was `{route}`{reason_clause}."))
         .unwrap_or_default();
     format!(
-        "{cause}: {count} refused since {first_refused_at}{address_clause}.{last_request_sentence}"
+        "{cause}: {refusal_count} refused since {first_refused_at}{address_clause}.{last_request_sentence}"
     )
 }
 

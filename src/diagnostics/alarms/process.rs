@@ -24,7 +24,7 @@ const CPU_WAIT_PERCENT_THRESHOLD: u64 = 40;
 const MAJOR_FAULTS_PER_S_THRESHOLD: u64 = 50;
 
 impl Alarms {
-    pub(super) fn process_findings(&self) -> Vec<Finding> {
+    pub(super) fn findings_about_process(&self) -> Vec<Finding> {
         let findings = [
             self.file_limit_finding(),
             self.thread_limit_finding(),

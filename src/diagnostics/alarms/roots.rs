@@ -52,7 +52,7 @@ impl Alarms {
             .control
             .state()
             .layout
-            .has_co_owners(self.cluster.identity.node);
+            .has_co_owners_everywhere(self.cluster.identity.node);
         let advice_if_deleted = match has_other_replicas {
             true => {
                 "If it is gone, leave this node running until all others are up and nothing else is wrong. It \

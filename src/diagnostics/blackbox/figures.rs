@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::blackbox::{BlackBox, REPLICATED_LOGS};
-use crate::latency::quantile_us;
+use crate::latency::percentile_us;
 use crate::logs;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, RUNTIME_HEARTBEAT_INTERVAL};
@@ -191,7 +191,7 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
     for (operation_index, figure, percentile) in LATENCY_FIGURES {
         let latency_us = interval_counts
             .get(operation_index)
-            .and_then(|counts| quantile_us(&counts.latency_buckets, percentile));
+            .and_then(|counts| percentile_us(&counts.latency_buckets, percentile));
         figures.extend(latency_us.map(|us| (figure, us as f64)));
     }
 

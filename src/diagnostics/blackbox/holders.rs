@@ -160,13 +160,16 @@ fn list_boxes(peers_dir: &Path, crash_dir: &CrashReportDir) -> Vec<StoredBox> {
     let mut boxes: Vec<StoredBox> = node_dirs
         .map(|(node, dir)| {
             let log_dirs = REPLICATED_LOGS.map(|log| dir.join(log));
-            let last_timestamp = |log: &std::path::PathBuf| {
-                let header = logs::last_line_header(&logs::reader(log.clone())).ok()??;
+            let last_timestamp = |log_dir: &std::path::PathBuf| {
+                let header = logs::last_line_header(&logs::reader(log_dir.clone())).ok()??;
                 Some(header.key.stamp)
             };
             StoredBox {
                 source_node: node,
-                bytes: log_dirs.iter().map(|log| directory_bytes(log)).sum::<u64>()
+                bytes: log_dirs
+                    .iter()
+                    .map(|log_dir| directory_bytes(log_dir))
+                    .sum::<u64>()
                     + crash_dir.stored_bytes_for(node),
                 bytes_max: BLACK_BOX_BYTES_MAX,
                 newest_line_at: log_dirs

@@ -19,9 +19,9 @@ pub fn to_document(state: &State) -> Value {
         let ttl = definition.ttl_ms.map(short_duration);
         let strong_fields = schema.map(|schema| &schema.strong_fields);
         buckets.push(json!({ "bucket": name, "kind": definition.kind, "copies": replication, "ttl": ttl, "class": definition.class, "field": strong_fields }));
-        for (index, definition) in schema.iter().flat_map(|schema| &schema.indexes) {
+        for (index_name, definition) in schema.iter().flat_map(|schema| &schema.indexes) {
             indexes.push(
-                json!({ "bucket": name, "object": index, "field": definition.field, "kind": definition.of_type }),
+                json!({ "bucket": name, "object": index_name, "field": definition.field, "kind": definition.of_type }),
             );
         }
     }

@@ -45,8 +45,12 @@ pub fn items_at<'d>(value: &'d Value, pointer: &str) -> &'d [Value] {
 }
 
 /// The array at a JSON pointer in the named document, or an empty slice if either is missing.
-pub fn document_items<'d>(documents: &'d Documents, name: &str, pointer: &str) -> &'d [Value] {
+pub fn document_items<'d>(
+    documents: &'d Documents,
+    document_name: &str,
+    pointer: &str,
+) -> &'d [Value] {
     documents
-        .get(name)
+        .get(document_name)
         .map_or(&[], |document| items_at(document, pointer))
 }

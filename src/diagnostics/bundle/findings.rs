@@ -192,7 +192,7 @@ impl fmt::Display for Findings {
 fn alarm_findings(documents: &Documents) -> Vec<Finding> {
     let alarms: Vec<&Value> = document_items(documents, "alarms", "/alarms")
         .iter()
-        .filter_map(|reported| reported.get("alarm"))
+        .filter_map(|alarm_entry| alarm_entry.get("alarm"))
         .collect();
     let mut lossy_links = network::find_lossy_links(documents);
 
@@ -326,20 +326,22 @@ fn merge_same_alarms(first_alarm: &Value, alarms: &[&Value]) -> Finding {
         ..Finding::default()
     };
 
-    let causes: Vec<(String, &str)> = alarms
+    let causes_by_machine: Vec<(String, &str)> = alarms
         .iter()
         .filter_map(|alarm| split_machine_name(alarm))
         .collect();
-    if let [(_, details), _, ..] = causes.as_slice() {
+    if let [(_, details), _, ..] = causes_by_machine.as_slice() {
         finding.cause = format!(
             "{}: {details}",
-            causes
+            causes_by_machine
                 .iter()
                 .map(|(name, _)| name.as_str())
                 .collect::<Vec<_>>()
                 .join(", ")
         );
-        let differing_causes = causes.iter().filter(|(_, other)| other != details);
+        let differing_causes = causes_by_machine
+            .iter()
+            .filter(|(_, other)| other != details);
         finding.evidence = differing_causes
             .map(|(name, details)| format!("{name}: {details}"))
             .collect();
@@ -397,9 +399,9 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
         let Some(limit_percent) = number_at(machine, "/process/cpu_limit_percent") else {
             continue;
         };
-        let is_starved_alarm = |reported: &Value| {
-            text_at(reported, "/alarm/code") == "starved"
-                && reported.pointer("/alarm/node") == machine.get("node")
+        let is_starved_alarm = |alarm_entry: &Value| {
+            text_at(alarm_entry, "/alarm/code") == "starved"
+                && alarm_entry.pointer("/alarm/node") == machine.get("node")
         };
         if limit_percent >= CPU_LIMIT_LOW_PERCENT || alarms.iter().any(is_starved_alarm) {
             continue;
@@ -461,8 +463,9 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for member in document_items(documents, "members", "/members") {
-        let [name, state, serving, reason] = ["/name", "/state", "/serving", "/drain/reason"]
-            .map(|pointer| text_at(member, pointer));
+        let [name, state, serving_status, reason] =
+            ["/name", "/state", "/serving", "/drain/reason"]
+                .map(|pointer| text_at(member, pointer));
         if member.get("drain").is_some_and(Value::is_object) {
             let entry = timeline_entries(documents, "member_drained")
                 .find(|entry| entry.get("node") == member.get("id"));
@@ -472,7 +475,7 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
                 entry,
                 "Ask who ordered it, then `ringfort undrain`.",
             ));
-        } else if state == "up" && !["yes", "recovering"].contains(&serving.as_str()) {
+        } else if state == "up" && !["yes", "recovering"].contains(&serving_status.as_str()) {
             findings.push(to_finding(
                 format!("{name} is up and does not serve devices."),
                 None,
@@ -724,14 +727,14 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
 
     // A machine repairs some damaged files by itself at startup. The timeline does not record such
     // repairs, so search the log. Each repair logs the damaged file's new path as `kept_as`.
-    let is_damage = |line: &&Value| {
+    let is_repair_log_line = |line: &&Value| {
         text_at(line, "/target").starts_with("ringfort::node::open")
             && line.pointer("/fields/kept_as").is_some()
     };
     let repaired_damage = document_items(documents, "log", "/lines")
         .iter()
         .rev()
-        .filter(is_damage)
+        .filter(is_repair_log_line)
         .take(PAST_EVENTS_MAX)
         .map(|line| Finding {
             cause: format!(

@@ -97,7 +97,7 @@ impl Bundles {
                 .await
             }
             None => {
-                self.audit_step(caller, format!("downloads diagnostics bundle {id}"))
+                self.audit_bundle_step(caller, format!("downloads diagnostics bundle {id}"))
                     .await
             }
         }
@@ -105,7 +105,7 @@ impl Bundles {
 
     /// Records an operation on a whole bundle: a request for one, its creation, a download, an
     /// attempt to send it, or a refusal to send it.
-    pub async fn audit_step(self: &Arc<Self>, caller: &Caller, audit_text: String) {
+    pub async fn audit_bundle_step(self: &Arc<Self>, caller: &Caller, audit_text: String) {
         self.record_step(caller, AuditAction::ShareBundle, audit_text)
             .await;
     }
@@ -116,7 +116,7 @@ impl Bundles {
         if !self.may_have_unaudited_steps.load(Ordering::Relaxed) {
             return;
         }
-        let Some(step) = self.next_unaudited_step(None).await else {
+        let Some(step) = self.advance_unaudited_steps(None).await else {
             return;
         };
 
@@ -138,13 +138,13 @@ impl Bundles {
         )
         .await
         {
-            self.next_unaudited_step(Some(step)).await;
+            self.advance_unaudited_steps(Some(step)).await;
         }
     }
 
     /// Returns the oldest step in the local file. If `audited_step` is given, removes it from the
     /// file first. Returns `None` if no step remains, or if the disk fails.
-    async fn next_unaudited_step(
+    async fn advance_unaudited_steps(
         self: &Arc<Self>,
         audited_step: Option<BundleStep>,
     ) -> Option<BundleStep> {

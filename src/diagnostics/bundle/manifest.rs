@@ -66,9 +66,9 @@ pub fn build_files(
         ));
     }
 
-    let started = time::mono();
+    let started_at = time::mono();
     let logs = report::plain_logs(documents);
-    let took_ms = time::millis(started.elapsed());
+    let took_ms = time::millis(started_at.elapsed());
     let log_gaps = documents.get("log").and_then(describe_gaps);
     for (name, log) in logs {
         files.push(file_entry(
@@ -80,14 +80,14 @@ pub fn build_files(
         ));
     }
 
-    let started = time::mono();
+    let started_at = time::mono();
     let report_gaps = join_reasons(&gaps);
     let report_html = report::render(documents, gaps, machine_name, now_ms)?;
     files.push(file_entry(
         "report.html".to_owned(),
         report_html.into(),
         "data/*.json",
-        time::millis(started.elapsed()),
+        time::millis(started_at.elapsed()),
         report_gaps,
     ));
     Ok(files)
@@ -121,18 +121,18 @@ fn file_entry(
 /// Describes the gaps that a document records: older entries that were dropped, and machines that
 /// did not respond or have left the cluster.
 fn describe_gaps(document: &Value) -> Option<String> {
-    let unanswered_notes = document
+    let notes_from_unanswered_map = document
         .get("unanswered")
         .and_then(Value::as_object)
         .into_iter()
         .flatten();
-    let unanswered_notes =
-        unanswered_notes.map(|(node, reason)| format!("machine {node}: {}", text_at(reason, "")));
+    let notes_from_unanswered_map = notes_from_unanswered_map
+        .map(|(node, reason)| format!("machine {node}: {}", text_at(reason, "")));
 
-    let unresponsive_notes = items_at(document, "/silent")
+    let notes_from_silent_lists = items_at(document, "/silent")
         .iter()
         .chain(items_at(document, "/unheard"));
-    let unresponsive_notes = unresponsive_notes.map(|machine| {
+    let notes_from_silent_lists = notes_from_silent_lists.map(|machine| {
         format!(
             "machine {}: {}",
             text_at(machine, "/node"),
@@ -158,8 +158,8 @@ fn describe_gaps(document: &Value) -> Option<String> {
     join_reasons(
         &describe_truncation(document)
             .into_iter()
-            .chain(unanswered_notes)
-            .chain(unresponsive_notes)
+            .chain(notes_from_unanswered_map)
+            .chain(notes_from_silent_lists)
             .chain(down_machine_notes)
             .chain(departure_notes)
             .collect::<Vec<_>>(),

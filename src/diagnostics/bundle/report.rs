@@ -235,10 +235,10 @@ fn describe_missing_data(documents: &Documents) -> Vec<String> {
     let log_gaps = document_items(documents, "log", "/silent")
         .iter()
         .map(|machine| {
-            let copy_end = Some(text_at(machine, "/box_until")).filter(|time| !time.is_empty());
-            let log_extent = copy_end.map_or_else(
+            let log_copy_end = Some(text_at(machine, "/box_until")).filter(|time| !time.is_empty());
+            let log_extent = log_copy_end.map_or_else(
                 || "is missing".to_owned(),
-                |copy_end| format!("ends at {copy_end}, as other machines keep it"),
+                |log_copy_end| format!("ends at {log_copy_end}, as other machines keep it"),
             );
             format!(
                 "the log of {} {log_extent}: {}",
@@ -307,13 +307,16 @@ fn links_table(documents: &Documents) -> Table {
 }
 
 /// Builds the table that a [`TableSpec`] declares, with one row for each array item.
-fn build_table(documents: &Documents, (id, title, document, pointer, columns): TableSpec) -> Table {
+fn build_table(
+    documents: &Documents,
+    (id, title, document_name, pointer, columns): TableSpec,
+) -> Table {
     let columns = columns
         .split('|')
         .filter_map(|column| column.split_once('='));
     let (headings, pointers): (Vec<_>, Vec<_>) = columns.unzip();
 
-    let cell = |item: &Value, pointer: &str| match (document, pointer) {
+    let cell = |item: &Value, pointer: &str| match (document_name, pointer) {
         ("members", "/state") => Liveness::from_name(&text_at(item, pointer))
             .label()
             .to_owned(),
@@ -331,7 +334,7 @@ fn build_table(documents: &Documents, (id, title, document, pointer, columns): T
     };
 
     let row = |item: &Value| pointers.iter().map(|pointer| cell(item, pointer)).collect();
-    let rows = document_items(documents, document, pointer)
+    let rows = document_items(documents, document_name, pointer)
         .iter()
         .map(row)
         .collect();

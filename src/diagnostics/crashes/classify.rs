@@ -143,12 +143,12 @@ impl ExitDetails<'_> {
             );
         }
 
-        let names: BTreeSet<&str> = disk_waiters.iter().copied().collect();
+        let thread_names: BTreeSet<&str> = disk_waiters.iter().copied().collect();
         format!(
             "its disk did not answer for {timeout_s} s or more: {} of its threads ({}) waited for it in the kernel, as when a file \
              system is frozen for a snapshot or a backup, or a disk or its network hangs; the supervisor ended it",
             disk_waiters.len(),
-            names.into_iter().collect::<Vec<_>>().join(", ")
+            thread_names.into_iter().collect::<Vec<_>>().join(", ")
         )
     }
 

@@ -191,8 +191,8 @@ pub(crate) async fn deliver(data_path: &Path, report: &Report) -> Result<bool, D
     let local_identity = PeerIdentity {
         cluster: node_identity.cluster,
         node: node_identity.node,
-        authority_pem: tls_files.authority,
-        certificate_pem: tls_files.certificate,
+        authority_pem: tls_files.ca_certificates,
+        certificate_pem: tls_files.certificate_chain,
         key_pem: tls_files.key,
     };
 

@@ -106,7 +106,7 @@ impl Loss {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let describe_bucket = |bucket: &str, part_of: &Option<String>| match part_of {
-            Some(owner) => format!("`{bucket}`, a part of `{owner}`"),
+            Some(parent_bucket) => format!("`{bucket}`, a part of `{parent_bucket}`"),
             None => format!("`{bucket}`"),
         };
 

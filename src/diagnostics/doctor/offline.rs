@@ -58,7 +58,7 @@ pub(crate) type ProgressCallback<'a> = dyn FnMut(ExaminationProgress<'_>) -> Con
 /// Checks a data directory without changing it.
 pub fn examine(data_dir: &Path) -> Result<Examination, OfflineError> {
     let dir = lock_data_dir(data_dir)?;
-    Ok(examine_locked(dir.path(), &mut |_step| {
+    Ok(examine_locked(dir.path(), &mut |_progress| {
         ControlFlow::Continue(())
     }))
 }
@@ -320,13 +320,13 @@ fn check_journal(
 }
 
 fn check_tables(tables: &[DamagedTable]) -> Check {
-    let names: Vec<_> = tables
+    let table_paths: Vec<_> = tables
         .iter()
         .map(|table| table.path.display().to_string())
         .collect();
     let summary = format!(
         "damaged or missing, so no object was read: {}",
-        names.join(", ")
+        table_paths.join(", ")
     );
 
     if tables.iter().any(|table| table.has_lost_entries) {

@@ -34,12 +34,12 @@ use ringfort_store::partition::open::StoreOwner;
 use ringfort_store::repair::journal::{self, JournalRepair};
 use ringfort_store::repair::{self, LostKeys};
 
-/// Repairs a data directory, and passes the report to `show`. Damaged files are renamed, not
+/// Repairs a data directory, and passes the report to `show_report`. Damaged files are renamed, not
 /// deleted.
 pub async fn accept_loss<T>(
     data_dir: &Path,
     examination: &Examination,
-    show: impl FnOnce(&RepairReport) -> T,
+    show_report: impl FnOnce(&RepairReport) -> T,
 ) -> Result<T, OfflineError> {
     let dir = lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
@@ -53,7 +53,7 @@ pub async fn accept_loss<T>(
     }
 
     journal::finish_replacement(&dir.subdir("journal")).map_err(to_offline_error)?;
-    repair_marks(&dir, &mut pending_report)?;
+    quarantine_damaged_progress_file(&dir, &mut pending_report)?;
     repair_control_journal(&dir, &identity, &mut pending_report)?;
     let (state, _) = recover::read_state(&dir.subdir("control")).map_err(to_offline_error)?;
 
@@ -105,7 +105,7 @@ pub async fn accept_loss<T>(
             "the audit has no entry about this repair: {reason}"
         ));
     }
-    pending_report.finish(show).map_err(to_offline_error)
+    pending_report.finish(show_report).map_err(to_offline_error)
 }
 
 fn indicates_data_loss(check: &Check) -> bool {
@@ -115,7 +115,7 @@ fn indicates_data_loss(check: &Check) -> bool {
 
 /// Moves the file `journal/marks` aside if it is damaged. The file holds this node's replication
 /// progress, such as the partitions that it has merged from other owners.
-fn repair_marks(
+fn quarantine_damaged_progress_file(
     dir: &DataDir,
     pending_report: &mut PendingRepairReport,
 ) -> Result<(), OfflineError> {
@@ -143,12 +143,12 @@ fn repair_control_journal(
         return Ok(());
     }
 
-    let tag = rng::nonzero_u64().map_err(to_offline_error)?;
+    let journal_id = rng::nonzero_u64().map_err(to_offline_error)?;
     let journal_identity = JournalIdentity {
         cluster: identity.cluster,
         node: identity.node,
         generation: 0,
-        journal_id: tag,
+        journal_id,
     };
     let backup_path = unused_sibling_path(&control_dir);
 
@@ -314,14 +314,14 @@ async fn record_in_audit_log(
 
     // Record the repair as an access change, because the lost audit entries may include changes of
     // access rights.
-    let entry = ringfort_proto::migrate::with_audit(
+    let audit_command = ringfort_proto::migrate::with_audit(
         &group.state(),
         Command::AccessAuditOnly,
         author,
         description,
         AuditAction::Recover.into(),
     );
-    let propose_result = group.propose(entry).await.map(drop);
+    let propose_result = group.propose(audit_command).await.map(drop);
     group.close();
     Ok(propose_result?)
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::history::HistoryFile;
-use crate::latency::quantile_us;
+use crate::latency::percentile_us;
 use ringfort_base::busy::CpuLoad;
 use ringfort_base::limits::METRICS_SAMPLE_INTERVAL;
 use ringfort_base::tasks;
@@ -185,8 +185,8 @@ impl OperationSample {
         Self {
             request_count: saturating_u32(counts.total()),
             failed_count: saturating_u32(counts.server_errors()),
-            p50_us: quantile_us(&counts.latency_buckets, 50).map(saturating_u32),
-            p99_us: quantile_us(&counts.latency_buckets, 99).map(saturating_u32),
+            p50_us: percentile_us(&counts.latency_buckets, 50).map(saturating_u32),
+            p99_us: percentile_us(&counts.latency_buckets, 99).map(saturating_u32),
         }
     }
 }
@@ -297,7 +297,7 @@ impl SampleBuffers {
             .recent_counters
             .back()
             .map_or(u64::MAX, |counters| counters.wall_ms);
-        samples.retain(|sample| !dates::is_future(sample.ended_at_ms, now_ms));
+        samples.retain(|sample| !dates::is_too_far_ahead(sample.ended_at_ms, now_ms));
         samples
     }
 
@@ -392,14 +392,14 @@ fn forecast(samples: &VecDeque<Sample>, reserve_bytes: u64) -> DiskForecast {
     };
 
     let shrink_bytes_per_s = -slope(&points);
-    let seconds = (free_bytes.saturating_sub(reserve_bytes)) as f64 / shrink_bytes_per_s;
-    if shrink_bytes_per_s <= 0.0 || seconds > FORECAST_HORIZON.as_secs_f64() {
+    let time_to_reserve_s = (free_bytes.saturating_sub(reserve_bytes)) as f64 / shrink_bytes_per_s;
+    if shrink_bytes_per_s <= 0.0 || time_to_reserve_s > FORECAST_HORIZON.as_secs_f64() {
         return DiskForecast::Steady {
             history_s: available_s,
         };
     }
     DiskForecast::ReachesReserve {
-        remaining_s: saturating_u64(seconds),
+        remaining_s: saturating_u64(time_to_reserve_s),
         bytes_per_day: saturating_u64(shrink_bytes_per_s * 86_400.0),
         history_s: available_s,
     }
@@ -495,7 +495,7 @@ pub struct Sampler {
     telemetry: Arc<Telemetry>,
     handoff: Arc<Handoff>,
     repair: Arc<Repair>,
-    series: Arc<HistoryFile<SampleBuffers>>,
+    sample_buffers: Arc<HistoryFile<SampleBuffers>>,
     sample_counter: watch::Sender<u64>,
     cpu_load: Mutex<CpuLoad>,
     sync_durations: Mutex<SyncDurations>,
@@ -510,7 +510,7 @@ impl Sampler {
             telemetry: runtime.telemetry.clone(),
             handoff,
             repair,
-            series: HistoryFile::open(runtime.disk.dir(), "history"),
+            sample_buffers: HistoryFile::open(runtime.disk.dir(), "history"),
             sample_counter: watch::Sender::default(),
             cpu_load: Mutex::default(),
             sync_durations: Mutex::default(),
@@ -518,16 +518,18 @@ impl Sampler {
     }
 
     pub(crate) fn forecast(&self) -> DiskForecast {
-        self.series.lock().forecast(self.disk.reserve_bytes())
+        self.sample_buffers
+            .lock()
+            .forecast(self.disk.reserve_bytes())
     }
 
     pub fn history(&self, range: Range) -> ChartHistory {
-        let series = self.series.lock();
+        let sample_buffers = self.sample_buffers.lock();
         ChartHistory {
-            samples: series.samples(range),
+            samples: sample_buffers.samples(range),
             range,
-            last_minute: series.last_minute(),
-            forecast: series.forecast(self.disk.reserve_bytes()),
+            last_minute: sample_buffers.last_minute(),
+            forecast: sample_buffers.forecast(self.disk.reserve_bytes()),
         }
     }
 
@@ -567,7 +569,7 @@ impl Worker<SamplingTimes> for Sampler {
 
     async fn work(self: &Arc<Self>, times: &mut SamplingTimes) -> Wake {
         let saved_at = times.saved_at.get_or_insert_with(time::mono);
-        if saved_at.elapsed() >= HISTORY_SAVE_INTERVAL && self.series.spawn_save() {
+        if saved_at.elapsed() >= HISTORY_SAVE_INTERVAL && self.sample_buffers.spawn_save() {
             *saved_at = time::mono();
         }
         if times
@@ -579,14 +581,14 @@ impl Worker<SamplingTimes> for Sampler {
         }
 
         let counters = self.counters();
-        self.series.lock().record_counters(counters);
+        self.sample_buffers.lock().record_counters(counters);
         self.publish_load_report();
         self.sample_counter.send_modify(|count| *count += 1);
         Wake::After(METRICS_SAMPLE_INTERVAL)
     }
 
     async fn finish(self: &Arc<Self>, _: &mut SamplingTimes) {
-        self.series.save().await;
+        self.sample_buffers.save().await;
     }
 }
 

@@ -229,17 +229,22 @@ impl Worker<StepState> for Trends {
         let step =
             (now_ms - *state.phase_ms.get_or_insert(now_ms % STEP_MS) + STEP_MS / 2) / STEP_MS;
 
-        let sums = Vec::from_iter(self.outcomes.take());
+        let series_totals = Vec::from_iter(self.outcomes.take());
         // Round up, so that a step with any outcomes never has a duration of zero.
         let to_ms_rounded_up =
             |duration: Duration| time::millis(duration + Duration::from_nanos(999_999));
         self.durations.lock().record_step(
             step,
-            sums.iter()
-                .map(|(series, sum)| (series.clone(), to_ms_rounded_up(sum.total_duration))),
+            series_totals
+                .iter()
+                .map(|(series, totals)| (series.clone(), to_ms_rounded_up(totals.total_duration))),
         );
 
-        let mut samples = Vec::from_iter(sums.into_iter().map(|(series, sum)| (series, sum.count)));
+        let mut samples = Vec::from_iter(
+            series_totals
+                .into_iter()
+                .map(|(series, totals)| (series, totals.count)),
+        );
         samples.extend(
             self.subsystems
                 .iter()

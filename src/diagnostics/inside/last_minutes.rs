@@ -39,7 +39,7 @@ use ringfort_runtime::{Runtime, worker};
 const SAMPLES_MAX: usize = 90;
 const LOG_LINES_MAX: usize = 20;
 /// The maximum number of timeline entries shown. The same limit applies to crash reports.
-const ENTRIES_MAX: usize = 10;
+const ENTRIES_SHOWN_MAX: usize = 10;
 
 /// The current internal state of a node, or its last known state if it does not respond.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -231,7 +231,7 @@ impl LastMinutes {
         };
         let timeline_filter = Filter {
             node: Some(node),
-            limit: ENTRIES_MAX,
+            limit: ENTRIES_SHOWN_MAX,
             ..Filter::default()
         };
 
@@ -248,7 +248,7 @@ impl LastMinutes {
             .crashes
             .into_iter()
             .filter(|view| view.crash.node == node);
-        let crashes: Vec<CrashView> = node_crashes.take(ENTRIES_MAX).collect();
+        let crashes: Vec<CrashView> = node_crashes.take(ENTRIES_SHOWN_MAX).collect();
         if boxes.kept_by.is_empty() && log.is_empty() && crashes.is_empty() {
             return None;
         }

@@ -239,7 +239,7 @@ impl Mailer {
             .map(|part_number| format!(", part {part_number} of {part_count},"))
             .unwrap_or_default();
         self.bundles
-            .audit_step(
+            .audit_bundle_step(
                 caller,
                 format!(
                     "mails diagnostics bundle {bundle_id}{part_text} to {}",
@@ -261,7 +261,7 @@ impl Mailer {
 
         for (bundle_id, (caller, why)) in rejected_bundles {
             self.bundles
-                .audit_step(
+                .audit_bundle_step(
                     &caller,
                     format!("fails to mail diagnostics bundle {bundle_id}: {why}"),
                 )
@@ -435,7 +435,7 @@ impl Mailer {
             reason,
             fingerprint,
             ..
-        } in ledger.new_crashes(crashes, WallTime::now().as_millis())
+        } in ledger.unhandled_crashes(crashes, WallTime::now().as_millis())
         {
             let subject = format!("Ringfort: {name} has a new crash report");
             let text = format!(
@@ -492,12 +492,12 @@ impl Mailer {
         }
 
         let alarms = self.alarms.list_with_causes().await;
-        let names = self.control.node_names();
+        let node_names = self.control.node_names();
         let reachable_names = self
             .cluster
             .reachable_nodes()
             .into_iter()
-            .filter_map(|node| names.get(&node).cloned())
+            .filter_map(|node| node_names.get(&node).cloned())
             .collect::<Vec<_>>();
 
         let subject = match alarms.len() {
@@ -578,7 +578,7 @@ fn bundle_mail_part(
         .to_vec();
     let multipart_body = MultiPart::mixed()
         .singlepart(SinglePart::plain(text))
-        .singlepart(attachment(&file_name, part)?);
+        .singlepart(build_attachment(&file_name, part)?);
     let subject = format!(
         "Ringfort: bundle {} ({part_number}/{part_count})",
         bundle.view.id
@@ -586,7 +586,7 @@ fn bundle_mail_part(
     Ok(options.compose(&subject, multipart_body)?)
 }
 
-fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, SendError> {
+fn build_attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, SendError> {
     let body = Body::new_with_encoding(bytes, ContentTransferEncoding::Base64)
         .map_err(|_bytes| SendError::AttachmentEncoding)?;
     let binary_type = ContentType::parse("application/octet-stream")?;
@@ -641,7 +641,7 @@ mod tests {
     use super::week_of;
 
     #[test]
-    fn a_week_begins_on_monday_at_eight() {
+    fn a_week_begins_on_monday_at_0800_utc() {
         // 2026-12-21 08:00:00 UTC, a Monday.
         let monday_ms = 1_797_840_000_000;
         assert_eq!(week_of(monday_ms - 1) + 1, week_of(monday_ms));

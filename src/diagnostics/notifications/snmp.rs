@@ -217,7 +217,7 @@ impl SnmpAgent {
         let (reader, mut writer) = stream.into_split();
         // Create the read future outside the loop, so that a timer tick does not cancel it.
         // Cancelling it would lose a partly read message.
-        let mut read_future = Box::pin(read_owned(reader));
+        let mut read_future = Box::pin(read_message_owned(reader));
         loop {
             tokio::select! {
                 message = &mut read_future => {
@@ -225,7 +225,7 @@ impl SnmpAgent {
                     if let Some(response) = self.handle_message(&message)? {
                         writer.write_all(&response).await?;
                     }
-                    read_future = Box::pin(read_owned(reader));
+                    read_future = Box::pin(read_message_owned(reader));
                 }
                 _instant = poll_interval.tick() => {
                     let alarms = self.alarms.list();
@@ -389,7 +389,7 @@ fn encode_trap(alarm: &Alarm, row: u32, session_id: u32) -> io::Result<Vec<u8>> 
 
 /// Reads one message. Takes ownership of the reader and returns it, so that the future borrows
 /// nothing.
-async fn read_owned(mut reader: OwnedReadHalf) -> io::Result<(OwnedReadHalf, Vec<u8>)> {
+async fn read_message_owned(mut reader: OwnedReadHalf) -> io::Result<(OwnedReadHalf, Vec<u8>)> {
     let message = read_message(&mut reader).await?;
     Ok((reader, message))
 }
@@ -428,21 +428,22 @@ impl Worker<BTreeSet<AlarmKey>> for SnmpAgent {
         let serve = async {
             loop {
                 let failure = self.run_session(socket_path, reported_alarms).await.err();
-                let why = failure.map(|source| SnmpdError::new(socket_path, source).to_string());
-                if let Some(why) = &why {
-                    worker::record_error(why);
+                let failure_text =
+                    failure.map(|source| SnmpdError::new(socket_path, source).to_string());
+                if let Some(failure_text) = &failure_text {
+                    worker::record_error(failure_text);
                 }
                 let previous_failure =
-                    std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone());
-                if previous_failure != why {
-                    tracing::warn!(why, "snmpd is not reached");
+                    std::mem::replace(&mut *self.snmp_failure.0.lock(), failure_text.clone());
+                if previous_failure != failure_text {
+                    tracing::warn!(why = failure_text, "snmpd is not reached");
                 }
                 tokio::time::sleep(RECONNECT_DELAY).await;
             }
         };
         tokio::select! {
             () = serve => {}
-            _changed = async { settings.wait_for(|it| it.snmp_socket != master_socket).await.is_ok() } => {}
+            _changed = async { settings.wait_for(|new_settings| new_settings.snmp_socket != master_socket).await.is_ok() } => {}
         }
         Wake::Now
     }

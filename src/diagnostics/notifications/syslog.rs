@@ -101,7 +101,7 @@ pub struct Syslog {
 
 /// Returns the sequence number after which sending continues. Returns 0, to resend everything, if a
 /// disaster recovery of the Raft group has removed or replaced the entry `last_sent`.
-fn resume_after(audit: &AuditLog, last_sent: Anchor) -> u64 {
+fn resume_after_seq(audit: &AuditLog, last_sent: Anchor) -> u64 {
     let is_replaced = audit
         .entries()
         .rfind(|entry| entry.seq == last_sent.seq)
@@ -285,24 +285,24 @@ impl Syslog {
 
         while connection.accepts_messages() {
             *is_last_batch |= self.is_server_replaced(server);
-            let alarms = Vec::from_iter(
+            let alarm_messages = Vec::from_iter(
                 self.pending_alarms
                     .lock()
                     .iter()
                     .skip(sent_alarm_count)
                     .cloned(),
             );
-            let mut entries =
+            let mut entry_messages =
                 self.audit_messages(AuditChain::All, &mut sent_cursor.all, entries_left);
-            entries.extend(self.audit_messages(
+            entry_messages.extend(self.audit_messages(
                 AuditChain::Sessions,
                 &mut sent_cursor.sessions,
-                entries_left.saturating_sub(entries.len()),
+                entries_left.saturating_sub(entry_messages.len()),
             ));
-            sent_alarm_count += alarms.len();
-            entries_left = entries_left.saturating_sub(entries.len());
+            sent_alarm_count += alarm_messages.len();
+            entries_left = entries_left.saturating_sub(entry_messages.len());
             connection
-                .write(&[alarms, entries].concat())
+                .write(&[alarm_messages, entry_messages].concat())
                 .await
                 .map_err(to_send_error)?;
 
@@ -344,7 +344,7 @@ impl Syslog {
 
         let state = self.control.state();
         let audit = state.audit_chain(chain);
-        let resume_seq = resume_after(audit, *last_sent);
+        let resume_seq = resume_after_seq(audit, *last_sent);
         let mut messages = Vec::new();
 
         if resume_seq < audit.anchor().seq && limit > 0 {
@@ -451,7 +451,7 @@ impl Syslog {
 
 impl Subsystem for Syslog {
     fn gauges(&self) -> Vec<Gauge> {
-        let value = if self.configuration.current().syslog.is_some() {
+        let unsent_entry_count = if self.configuration.current().syslog.is_some() {
             Cursor::at_heads(&self.control.state())
                 .entry_count()
                 .saturating_sub(self.sent_entry_count.load(Ordering::Relaxed))
@@ -461,7 +461,7 @@ impl Subsystem for Syslog {
         vec![Gauge {
             name: "ringfort_syslog_waiting",
             help: "Audit entries that this machine has yet to send to syslog.",
-            value,
+            value: unsent_entry_count,
         }]
     }
 
@@ -513,7 +513,7 @@ mod tests {
     #[test]
     fn audit_log_is_resent_if_a_recovery_rewrote_it() {
         let author = Caller::local().attribution();
-        let log = |texts: &str| {
+        let build_log = |texts: &str| {
             let mut log = AuditLog::default();
             texts.chars().for_each(|text| {
                 drop(log.push(author.clone(), text.into(), None, AuditOutcome::Noted))
@@ -521,8 +521,10 @@ mod tests {
             log
         };
         assert_eq!(
-            ["abc", "ab", "axc", "a"]
-                .map(|current_entries| resume_after(&log(current_entries), log("ab").head())),
+            ["abc", "ab", "axc", "a"].map(|current_entries| resume_after_seq(
+                &build_log(current_entries),
+                build_log("ab").head()
+            )),
             [2, 2, 0, 0]
         );
     }

@@ -78,18 +78,18 @@ impl Rescue {
         ];
 
         let data_dir = self.0.location.data_dir.clone();
-        let name = self.0.name.clone();
+        let machine_name = self.0.name.clone();
         let age_key = self.0.age_key.clone();
-        let pack = move || {
+        let pack_job = move || {
             Ok(pack_offline(
                 documents,
                 &data_dir,
                 options,
-                &name,
+                &machine_name,
                 age_key.as_ref(),
             )?)
         };
-        let bundle = Arc::new(worker::run_blocking("packing a bundle", pack).await?);
+        let bundle = Arc::new(worker::run_blocking("packing a bundle", pack_job).await?);
 
         *self.0.bundle.lock() = Some(Arc::clone(&bundle));
         Ok(bundle)

@@ -38,7 +38,7 @@ const LOG_LINES_SHOWN: usize = 20;
 const LOG_LINES_SCANNED: usize = 4096;
 /// The space that a start takes up, for a journal segment and some index files. `free_bytes_needed`
 /// caps it on a small disk, and raises it to `reserve_bytes` if that is higher.
-const START_FREE_BYTES: u64 = 64 * 1024 * 1024;
+const STARTUP_SPACE_BYTES: u64 = 64 * 1024 * 1024;
 /// If the free space on a full disk grows by this much, somebody must have deleted files, so a
 /// restart is worth trying.
 const FREE_BYTES_GAIN_MIN: u64 = 16 * 1024 * 1024;
@@ -252,7 +252,7 @@ impl StoppedNodeDir {
             .ok()
             .flatten()
             .map(|identity| identity.node);
-        let view = |crash| CrashView {
+        let to_crash_view = |crash| CrashView {
             crash,
             stored_on: this_node.into_iter().collect(),
         };
@@ -272,7 +272,7 @@ impl StoppedNodeDir {
             .rev()
             .filter(|crash| query.matches(crash));
         Ok(CrashesView {
-            crashes: matching_crashes.map(view).collect(),
+            crashes: matching_crashes.map(to_crash_view).collect(),
             unheard: incomplete_node.into_iter().collect(),
             damaged: search_result.damaged_file_names,
         })
@@ -286,7 +286,7 @@ impl StoppedNodeDir {
     /// Returns the free space that the node needs to start.
     fn free_bytes_needed(&self, space: Space) -> u64 {
         self.reserve_bytes
-            .max(START_FREE_BYTES.min(space.total_bytes / 20))
+            .max(STARTUP_SPACE_BYTES.min(space.total_bytes / 20))
     }
 
     /// Returns the amount of free space at which a restart is worth trying, or `None` if the disk
@@ -453,13 +453,13 @@ impl StoppedNodeDir {
         } = merge(vec![node_records], request.direction, query.lines_max);
 
         let newest_cursor = records.last().map(|record| record.key().to_string());
-        let view = |record: LogRecord| LineView {
+        let to_line_view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
             name: name.to_owned(),
             record: text::sanitize_record(record),
         };
         Ok(LogPage {
-            lines: records.into_iter().map(view).collect(),
+            lines: records.into_iter().map(to_line_view).collect(),
             next_cursor: next_cursor.map(|key| key.to_string()),
             newest_cursor,
             unresponsive_nodes: Vec::new(),
@@ -495,7 +495,7 @@ mod tests {
     use ringfort_store::crashes::CrashReportDir;
     use ringfort_store::log_file::{SizeLimits, Writer};
 
-    fn location(data_dir: &Path, reserve_bytes: u64) -> StoppedNodeDir {
+    fn stopped_node_dir(data_dir: &Path, reserve_bytes: u64) -> StoppedNodeDir {
         let data_dir = data_dir.to_owned();
         StoppedNodeDir {
             data_dir,
@@ -518,11 +518,11 @@ mod tests {
     #[test]
     fn overview_of_a_stopped_node_bases_its_advice_on_the_last_fatal_crash() {
         let dir = tempfile::tempdir().unwrap();
-        let location = location(dir.path(), 0);
+        let stopped_node_dir = stopped_node_dir(dir.path(), 0);
         store_crash_report(dir.path(), 1, Kind::Exit, true);
         store_crash_report(dir.path(), 2, Kind::Panic, true);
         store_crash_report(dir.path(), 3, Kind::Panic, false);
-        let overview = location.overview_of_stopped_node();
+        let overview = stopped_node_dir.overview_of_stopped_node();
         assert_eq!(
             (overview.state, overview.crashes.len(), overview.ends),
             (RescueState::Stopped, 3, 0)
@@ -549,9 +549,9 @@ mod tests {
     #[test]
     fn full_disk_takes_precedence_over_other_causes() {
         let dir = tempfile::tempdir().unwrap();
-        let location = location(dir.path(), u64::MAX);
+        let stopped_node_dir = stopped_node_dir(dir.path(), u64::MAX);
         store_crash_report(dir.path(), 1, Kind::Panic, true);
-        let overview = location.overview(Some(&RescueHandover {
+        let overview = stopped_node_dir.overview(Some(&RescueHandover {
             early_exit_count: 5,
             ..RescueHandover::default()
         }));
@@ -569,8 +569,10 @@ mod tests {
     #[test]
     fn missing_log_returns_an_empty_page() {
         let dir = tempfile::tempdir().unwrap();
-        let location = location(dir.path(), 0);
-        let page = location.log_page(&LogQuery::default(), "n1").unwrap();
+        let stopped_node_dir = stopped_node_dir(dir.path(), 0);
+        let page = stopped_node_dir
+            .log_page(&LogQuery::default(), "n1")
+            .unwrap();
         assert!(page.lines.is_empty(), "{page:?}");
         assert!(page.next_cursor.is_none(), "{page:?}");
     }
@@ -578,13 +580,17 @@ mod tests {
     #[test]
     fn repeated_refusals_do_not_hide_the_lines_before_the_crash() {
         let dir = tempfile::tempdir().unwrap();
-        let location = location(dir.path(), 0);
+        let stopped_node_dir = stopped_node_dir(dir.path(), 0);
         let size_limits = SizeLimits {
             segment_bytes: 1 << 20,
             total_bytes: 1 << 22,
         };
-        let mut writer =
-            Writer::open(&location.log_dir(), size_limits, logs::indexed_properties).unwrap();
+        let mut writer = Writer::open(
+            &stopped_node_dir.log_dir(),
+            size_limits,
+            logs::indexed_properties,
+        )
+        .unwrap();
         let refusals = std::iter::repeat_n(("a request was not served", Some("recovering")), 2000);
         let lines = [("the disk fails", None)]
             .into_iter()
@@ -607,7 +613,7 @@ mod tests {
             logs::append(&mut writer, &record).unwrap();
         }
         writer.flush().unwrap();
-        let log = location.overview_of_stopped_node().log;
+        let log = stopped_node_dir.overview_of_stopped_node().log;
         assert!(log.len() == 3, "{log:#?}");
         assert!(log[0].contains("the disk fails"), "{log:#?}");
         assert!(log[2].contains("the worker ended"), "{log:#?}");

@@ -65,8 +65,8 @@ impl Supervisor<'_> {
 
             let pause = rescue::restart_pause(console_failure_count);
             console_failure_count += 1;
-            if let Some(code) = self.pause(pause).await {
-                return Some(code);
+            if let Some(exit_code) = self.pause(pause).await {
+                return Some(exit_code);
             }
             if time::mono() >= retry_at && !self.is_data_dir_locked() {
                 return None;

@@ -69,7 +69,7 @@ pub(super) struct WatchedWorker {
     stack_buffer: Option<StackBuffer>,
     /// The threads of a hung worker that were asked for a stack snapshot. The next tick collects
     /// the snapshots.
-    snapshot_threads: Option<io::Result<Vec<Thread>>>,
+    threads_awaiting_snapshot: Option<io::Result<Vec<Thread>>>,
     /// The stacks of the worker while it hung.
     hang_backtrace: Option<Backtrace>,
     started_at: Instant,
@@ -112,7 +112,7 @@ impl WatchedWorker {
             data_dir: data_dir.to_owned(),
             crash_buffer: crash_buffer.ok(),
             stack_buffer: stack_buffer.ok(),
-            snapshot_threads: None,
+            threads_awaiting_snapshot: None,
             hang_backtrace: None,
             started_at: time::mono(),
             watchdog: Watchdog::default(),
@@ -206,7 +206,7 @@ impl WatchedWorker {
             return (aborted_at.elapsed() >= ABORT_TIMEOUT).then_some(Signal::KILL);
         }
 
-        if let Some(threads) = self.snapshot_threads.take() {
+        if let Some(threads) = self.threads_awaiting_snapshot.take() {
             let backtrace = self
                 .stack_buffer
                 .as_ref()
@@ -244,7 +244,7 @@ impl WatchedWorker {
         // once the process has exited.
         self.thread_states = procfs::describe_threads(pid);
         // The threads have until the next tick to write their snapshots.
-        self.snapshot_threads = Some(stacks::request_snapshots(pid));
+        self.threads_awaiting_snapshot = Some(stacks::request_snapshots(pid));
         None
     }
 

@@ -91,9 +91,9 @@ impl Timeline {
             return;
         }
 
-        let now = WallTime::now().rfc3339();
+        let timestamp = WallTime::now().rfc3339();
         for event in &events {
-            flight::record_event(format!("{now} {}", event.text).as_bytes());
+            flight::record_event(format!("{timestamp} {}", event.text).as_bytes());
         }
         self.append_to_timeline(events);
     }

@@ -106,7 +106,7 @@ impl FileChangeRecorder {
             return;
         }
 
-        let subject = format!(
+        let file_description = format!(
             "a file of {} in bucket `{bucket}`",
             units::size(old_version.size)
         );
@@ -114,11 +114,14 @@ impl FileChangeRecorder {
             Some(new_version) => (
                 AuditAction::WriteData,
                 format!(
-                    "replaces {subject} with one of {}",
+                    "replaces {file_description} with one of {}",
                     units::size(new_version.size)
                 ),
             ),
-            None => (AuditAction::DeleteData, format!("deletes {subject}")),
+            None => (
+                AuditAction::DeleteData,
+                format!("deletes {file_description}"),
+            ),
         };
         self.timeline.record_events(vec![Event {
             facts: action.on_resource(ResourceKind::Bucket, bucket).into(),

@@ -18,7 +18,7 @@ pub const SETTING_EFFECT_DELAY_MS: u64 = 3_600_000;
 /// only roughly. Some changes with a delayed effect use `SETTING_EFFECT_DELAY_MS` instead.
 const INEXACT_ONSET_WINDOW_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in the sampled request counts.
-const PROPAGATION_MS: u64 = 5_000;
+const PROPAGATION_DELAY_MS: u64 = 5_000;
 /// A change that is not linked to the problem is listed only if it was made at most this long
 /// before the problem began.
 const UNLINKED_CHANGE_WINDOW_MS: u64 = 30_000;
@@ -102,7 +102,7 @@ impl Suspects {
                     SETTING_EFFECT_DELAY_MS
                 }
                 Onset::AlarmTimeOnly | Onset::Approximate => INEXACT_ONSET_WINDOW_MS,
-                Onset::Exact => PROPAGATION_MS,
+                Onset::Exact => PROPAGATION_DELAY_MS,
             };
 
             if lead_time_ms <= lead_time_max_ms

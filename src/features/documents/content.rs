@@ -14,11 +14,11 @@ use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::text::TextReader;
 
-const JSON: &str = "application/json";
+const JSON_CONTENT_TYPE: &str = "application/json";
 
-/// The size limit of a request body for the document `name`.
-pub fn request_bytes_max(name: &str) -> usize {
-    if name == routes::DOCUMENT_NAME {
+/// The size limit of a request body for the document `document_name`.
+pub fn request_bytes_max(document_name: &str) -> usize {
+    if document_name == routes::DOCUMENT_NAME {
         routes::UPLOAD_BYTES_MAX
     } else {
         BODY_BYTES_MAX
@@ -33,7 +33,7 @@ fn invalid_error(reason: impl Into<String>) -> NodeError {
 /// empty body, or a routing table without rules. Fails on invalid JSON, an oversized body or a bad
 /// routing rule.
 pub fn from_request_body(
-    name: &str,
+    document_name: &str,
     request_content_type: &str,
     request_body: &[u8],
     may_be_empty: bool,
@@ -46,27 +46,30 @@ pub fn from_request_body(
         .trim()
         .to_ascii_lowercase();
 
-    let (content_type, body) = if name == routes::DOCUMENT_NAME {
-        (JSON, normalize_routing_table(request_body, may_be_empty)?)
+    let (content_type, body) = if document_name == routes::DOCUMENT_NAME {
+        (
+            JSON_CONTENT_TYPE,
+            normalize_routing_table(request_body, may_be_empty)?,
+        )
     } else if request_body.is_empty() && !may_be_empty {
         return Err(invalid_error(
             "the document is empty; if that is meant, add `?empty=yes` (`--empty`)",
         ));
-    } else if media_type == JSON || media_type.ends_with("+json") {
+    } else if media_type == JSON_CONTENT_TYPE || media_type.ends_with("+json") {
         (request_content_type, decode_and_check_json(request_body)?)
     } else if !["", "application/x-www-form-urlencoded"].contains(&media_type.as_str()) {
         (request_content_type, request_body.to_vec())
     } else if let Ok(text) = decode_and_check_json(request_body) {
         // The request has no content type, or has curl's default form type. So this branch and the
         // following ones detect the type from the body.
-        (JSON, text)
+        (JSON_CONTENT_TYPE, text)
     } else if std::str::from_utf8(request_body).is_ok() {
         ("text/plain; charset=utf-8", request_body.to_vec())
     } else {
         ("application/octet-stream", request_body.to_vec())
     };
 
-    if name != routes::DOCUMENT_NAME && body.len() > BODY_BYTES_MAX {
+    if document_name != routes::DOCUMENT_NAME && body.len() > BODY_BYTES_MAX {
         return Err(invalid_error(format!(
             "a document may have {} KiB; store larger data in a bucket",
             BODY_BYTES_MAX >> 10

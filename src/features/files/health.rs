@@ -113,7 +113,7 @@ impl Subsystem for Files {
             help,
             value: count as u64,
         };
-        let counter = |name, help, count: &AtomicU64| Gauge {
+        let gauge_from_atomic = |name, help, count: &AtomicU64| Gauge {
             name,
             help,
             value: count.load(Ordering::Relaxed),
@@ -134,27 +134,27 @@ impl Subsystem for Files {
                 "Uploads of files in progress.",
                 self.permits.active_uploads(),
             ),
-            counter(
+            gauge_from_atomic(
                 "ringfort_file_uploads_total",
                 "Files that were stored through this machine.",
                 &self.health.completed_uploads,
             ),
-            counter(
+            gauge_from_atomic(
                 "ringfort_file_uploads_broken_total",
                 "Uploads that began and did not finish.",
                 &self.health.aborted_uploads,
             ),
-            counter(
+            gauge_from_atomic(
                 "ringfort_file_read_bytes_total",
                 "Bytes of files read for downloads and backups.",
                 &self.health.read_bytes,
             ),
-            counter(
+            gauge_from_atomic(
                 "ringfort_file_chunks_deleted_total",
                 "Deleted chunks of old or broken uploads.",
                 &self.health.deleted_chunks,
             ),
-            counter(
+            gauge_from_atomic(
                 "ringfort_file_partitions_unsearched",
                 "Partitions left in the search for orphaned chunks.",
                 &self.health.unsearched_partitions,

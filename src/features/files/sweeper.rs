@@ -282,7 +282,7 @@ impl Files {
         let store = Arc::clone(&self.store);
 
         let page = self.budget.run(scan.priority, "sweeping files", move || {
-            let mut keys = Vec::new();
+            let mut selected_entries = Vec::new();
             let mut page_bytes = 0;
             let mut resume_after = None;
             store.scan(
@@ -290,7 +290,8 @@ impl Files {
                 bucket,
                 Bound::Excluded(&after),
                 &mut |key, object| {
-                    keys.extend(select(&object).map(|result| (key.user_key().to_vec(), result)));
+                    selected_entries
+                        .extend(select(&object).map(|result| (key.user_key().to_vec(), result)));
                     page_bytes += key.as_bytes().len() + object.approx_size();
                     resume_after = (page_bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
                     if resume_after.is_some() {
@@ -300,12 +301,12 @@ impl Files {
                     }
                 },
             )?;
-            Ok((keys, resume_after))
+            Ok((selected_entries, resume_after))
         });
 
-        let (keys, resume_after) = page.await?;
+        let (selected_entries, resume_after) = page.await?;
         scan.resume_after = resume_after;
-        Ok(Some(keys))
+        Ok(Some(selected_entries))
     }
 
     pub(super) fn delete_in_background(

@@ -60,7 +60,7 @@ pub struct Upload {
     received_bytes: u64,
     sha256_hasher: IncrementalSha256,
     /// The running MD5, computed only if the client has supplied an MD5 to verify.
-    md5: Option<Md5>,
+    md5_hasher: Option<Md5>,
     renewed_at: Instant,
     phase: UploadPhase,
     /// Counts this upload against the limit on concurrent uploads. An aborted upload holds the
@@ -107,7 +107,7 @@ impl Files {
             files: Arc::clone(self),
             caller: caller.clone(),
             file,
-            md5: options.expected_md5.map(|_| Md5::new()),
+            md5_hasher: options.expected_md5.map(|_| Md5::new()),
             options,
             id,
             received_bytes: 0,
@@ -153,7 +153,7 @@ impl Files {
                 {
                     tokio::time::sleep(ABORT_RETRY_DELAY).await;
                 }
-                result => return result.map(|(_, row)| row),
+                result => return result.map(|(_, metadata)| metadata),
             }
         }
     }
@@ -207,7 +207,10 @@ impl Upload {
         }
 
         let sha256 = self.sha256_hasher.digest();
-        let md5 = self.md5.take().map(|md5| md5.finalize().into());
+        let md5 = self
+            .md5_hasher
+            .take()
+            .map(|hasher| hasher.finalize().into());
         if self
             .options
             .expected_sha256
@@ -311,8 +314,8 @@ impl Upload {
         };
         self.received_bytes += bytes.len() as u64;
         self.sha256_hasher.update(&bytes);
-        if let Some(md5) = &mut self.md5 {
-            md5.update(&bytes);
+        if let Some(md5_hasher) = &mut self.md5_hasher {
+            md5_hasher.update(&bytes);
         }
         Ok(Some((chunk, bytes)))
     }
@@ -326,13 +329,13 @@ impl Upload {
             .map(|key| super::derive_operation_id(key, &version.sha256));
         let mut retry_backoff = RetryBackoff::default();
         self.phase = UploadPhase::CommitAttempted;
-        let row = loop {
+        let metadata = loop {
             match self
                 .files
                 .edit_idempotently(&self.file, &commit_edit, op_id)
                 .await
             {
-                Ok(row) => break row,
+                Ok(metadata) => break metadata,
                 Err(error) => retry_backoff.wait_or_give_up(error).await?,
             }
         };
@@ -340,7 +343,7 @@ impl Upload {
         // Another version may be current, in two cases: an earlier upload with the same idempotency
         // key has stored the file, or this version has already been replaced. The phase then
         // remains `CommitAttempted`, so that `drop` cleans up.
-        if row.current.as_ref() == Some(version) {
+        if metadata.current.as_ref() == Some(version) {
             self.phase = UploadPhase::Finished;
         }
         Ok(())
@@ -368,7 +371,9 @@ impl Drop for Upload {
         worker::spawn("file-abort", async move {
             let _permit = permit;
             let abort_result = files.abort_upload(&file, extent.upload).await;
-            if is_uncommitted || abort_result.is_ok_and(|row| !row.refers_to(extent.upload)) {
+            if is_uncommitted
+                || abort_result.is_ok_and(|metadata| !metadata.refers_to(extent.upload))
+            {
                 files.delete_or_defer(&file, vec![extent]).await;
             }
         });

@@ -60,7 +60,7 @@ pub struct LastSeen {
     table: Mutex<ContactTable>,
     has_unsaved_changes: AtomicBool,
     /// The number of consecutive saves that have failed.
-    failed_saves: AtomicU32,
+    failed_save_count: AtomicU32,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -109,7 +109,7 @@ impl LastSeen {
             has_unsaved_changes: removals.needs_table_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),
-            failed_saves: 0.into(),
+            failed_save_count: 0.into(),
         }
     }
 
@@ -117,6 +117,7 @@ impl LastSeen {
         u32::try_from(self.cluster.earliest_time_ms() / 1000).unwrap_or(u32::MAX)
     }
 
+    /// Records a request of `device` as its last contact.
     pub(super) fn record(&self, device: &Device, refusal: Option<DeviceRefusal>) {
         let contact = Contact {
             at_s: self.now_s(),
@@ -135,7 +136,7 @@ impl LastSeen {
     }
 
     pub(super) fn save_failure_finding(&self, this_machine: Subject) -> Option<Finding> {
-        if self.failed_saves.load(Ordering::Relaxed) < 2 {
+        if self.failed_save_count.load(Ordering::Relaxed) < 2 {
             return None;
         }
 
@@ -324,6 +325,7 @@ impl LastSeen {
         .await
     }
 
+    /// Returns the ids in one fleet of this node's table that match `search`.
     fn scan(&self, fleet_key: &str, search: &DeviceSearch) -> Vec<String> {
         let now_s = self.now_s();
         let mut matching_ids = Vec::new();
@@ -385,7 +387,7 @@ impl LastSeen {
     async fn wait_for_fleet_removal(&self) {
         // If the table has rows of a missing fleet, wait until this node's copy of the cluster
         // configuration is current. A stale copy may lack fleets that still exist.
-        while self.failed_saves.load(Ordering::Relaxed) == 0 && self.has_removed_fleet() {
+        while self.failed_save_count.load(Ordering::Relaxed) == 0 && self.has_removed_fleet() {
             tokio::time::sleep(STALE_STATE_POLL_INTERVAL).await;
             if self.control.contact_age_if_stale().is_none() {
                 return;
@@ -501,10 +503,10 @@ impl LastSeen {
 
         write_file().inspect_err(|_| {
             self.has_unsaved_changes.store(true, Ordering::Relaxed);
-            self.failed_saves.fetch_add(1, Ordering::Relaxed);
+            self.failed_save_count.fetch_add(1, Ordering::Relaxed);
             let _remove_result = fs::remove_file(&temp_path);
         })?;
-        self.failed_saves.store(0, Ordering::Relaxed);
+        self.failed_save_count.store(0, Ordering::Relaxed);
         Ok(())
     }
 
@@ -590,16 +592,16 @@ fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool 
 impl Worker<Option<Instant>> for LastSeen {
     const NAME: &str = "device contacts";
 
-    async fn work(self: &Arc<Self>, last_increment_at: &mut Option<Instant>) -> Wake {
-        match last_increment_at {
+    async fn work(self: &Arc<Self>, idle_day_added_at: &mut Option<Instant>) -> Wake {
+        match idle_day_added_at {
             None => {
-                *last_increment_at = Some(time::mono());
+                *idle_day_added_at = Some(time::mono());
                 self.run_blocking("loading the device contacts", Self::load)
                     .await;
             }
-            Some(last_increment_at) => {
-                if last_increment_at.elapsed() >= DAY {
-                    *last_increment_at += DAY;
+            Some(idle_day_added_at) => {
+                if idle_day_added_at.elapsed() >= DAY {
+                    *idle_day_added_at += DAY;
                     self.run_blocking("ageing the device contacts", Self::add_idle_day)
                         .await;
                 }
@@ -622,7 +624,7 @@ impl Worker<Option<Instant>> for LastSeen {
         self.wait_for_fleet_removal().await;
     }
 
-    async fn finish(self: &Arc<Self>, last_increment_at: &mut Option<Instant>) {
-        self.work(last_increment_at).await;
+    async fn finish(self: &Arc<Self>, idle_day_added_at: &mut Option<Instant>) {
+        self.work(idle_day_added_at).await;
     }
 }

@@ -153,6 +153,7 @@ impl Document {
 }
 
 impl PatternView {
+    /// The access that the pattern grants, as text.
     pub fn rights(&self) -> &'static str {
         match (self.read, self.write) {
             (true, true) => "read and write",

@@ -7,8 +7,8 @@ use ringfort_proto::kv::pointer;
 /// The most characters of a value that a warning quotes.
 const QUOTED_CHARS_MAX: usize = 40;
 
-fn field_values<'v>(values: &'v [Vec<u8>], path: &[String]) -> Vec<&'v str> {
-    values
+fn field_values<'v>(bucket_values: &'v [Vec<u8>], path: &[String]) -> Vec<&'v str> {
+    bucket_values
         .iter()
         .filter_map(|value| pointer::find(value, path))
         .collect()
@@ -25,11 +25,14 @@ fn dotted_path(field: &str) -> Option<Vec<String>> {
 
 /// Treats a field name such as `a.b` as the nested path `/a/b`, if a sampled value has that path.
 /// The name stays unchanged if any sampled value has a field that is literally called `a.b`.
-pub(super) fn resolve_dotted_field(definition: Definition, values: &[Vec<u8>]) -> Definition {
+pub(super) fn resolve_dotted_field(
+    definition: Definition,
+    bucket_values: &[Vec<u8>],
+) -> Definition {
     let has_literal_field =
-        || !field_values(values, std::slice::from_ref(&definition.field)).is_empty();
+        || !field_values(bucket_values, std::slice::from_ref(&definition.field)).is_empty();
     match dotted_path(&definition.field) {
-        Some(path) if !has_literal_field() && !field_values(values, &path).is_empty() => {
+        Some(path) if !has_literal_field() && !field_values(bucket_values, &path).is_empty() => {
             Definition {
                 field: pointer::format_path(&path),
                 ..definition
@@ -40,19 +43,22 @@ pub(super) fn resolve_dotted_field(definition: Definition, values: &[Vec<u8>]) -
 }
 
 /// Returns warnings about the sampled values that the index will omit.
-pub(super) fn unindexed_value_warnings(definition: &Definition, values: &[Vec<u8>]) -> Vec<String> {
+pub(super) fn unindexed_value_warnings(
+    definition: &Definition,
+    bucket_values: &[Vec<u8>],
+) -> Vec<String> {
     let field = definition.field.escape_debug();
     let sampled_field_values = field_values(
-        values,
+        bucket_values,
         &pointer::parse_field_path(&definition.field).unwrap_or_default(),
     );
 
     if sampled_field_values.is_empty() {
         let mut warnings = Vec::new();
-        if !values.is_empty() {
+        if !bucket_values.is_empty() {
             warnings.push(format!(
                 "none of the first {} values has the field `{field}`",
-                values.len()
+                bucket_values.len()
             ));
         }
         if let Some(path) = dotted_path(&definition.field) {
@@ -88,7 +94,7 @@ pub(super) fn unindexed_value_warnings(definition: &Definition, values: &[Vec<u8
     vec![format!(
         "the index leaves out {} of the first {} values, such as `{}`, {reason}",
         unindexed_values.len(),
-        values.len(),
+        bucket_values.len(),
         example.escape_debug()
     )]
 }

@@ -69,7 +69,7 @@ impl Presence {
         // An unscoped device token (one with access to all buckets) must leave some slots free for
         // other callers.
         let unscoped_token_quota = match &caller.share {
-            Some(quota) if !caller.is_limited() => Some(quota),
+            Some(quota) if !caller.has_restricted_access() => Some(quota),
             _ => None,
         };
         let buckets_max = if unscoped_token_quota.is_some() {
@@ -81,7 +81,7 @@ impl Presence {
         let bucket_names = self.enabled_bucket_names();
         let mut used_slot_count = bucket_names.len();
         for bucket in bucket_names {
-            if used_slot_count >= buckets_max && self.is_unused(caller, &bucket).await? {
+            if used_slot_count >= buckets_max && self.is_evictable(caller, &bucket).await? {
                 self.control
                     .submit(caller, Command::StopPresence { bucket })
                     .await?;
@@ -106,7 +106,11 @@ impl Presence {
 
     /// Whether a bucket has no present ids, and its presence may be disabled. If an id arrives
     /// between this check and the disabling, it appears offline until its next renewal.
-    async fn is_unused(self: &Arc<Self>, caller: &Caller, bucket: &str) -> Result<bool, NodeError> {
+    async fn is_evictable(
+        self: &Arc<Self>,
+        caller: &Caller,
+        bucket: &str,
+    ) -> Result<bool, NodeError> {
         let Some(tracked) = self.get_or_track_bucket(self.control.view().value_bucket(bucket)?.id)
         else {
             return Ok(false);

@@ -198,13 +198,13 @@ impl Presence {
             return Ok(roster.count(prefix, is_up));
         }
 
-        let mut fresh_roster = Roster::default();
+        let mut quorum_roster = Roster::default();
         let visit_rows = self.kv.visit_objects(
             tracked.rows_bucket_id,
             forward_range(prefix, ""),
             LIST_PAGE_MAX,
             |key, object| {
-                fresh_roster.update(
+                quorum_roster.update(
                     &String::from_utf8_lossy(key),
                     &PresenceClaim::decode_all(object),
                 );
@@ -212,7 +212,7 @@ impl Presence {
             },
         );
         visit_rows.await?;
-        Ok(fresh_roster.count(prefix, is_up))
+        Ok(quorum_roster.count(prefix, is_up))
     }
 
     fn machine_name(&self, node: NodeId) -> String {

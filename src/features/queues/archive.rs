@@ -25,6 +25,7 @@ use ringfort_runtime::error::NodeError;
 
 /// The most archive rows that are written concurrently.
 const CONCURRENT_COPIES_MAX: usize = 32;
+/// The most archive rows that a scan reads at once.
 const PAGE_ROWS: usize = 256;
 
 pub(super) struct ArchivedJob {
@@ -166,7 +167,7 @@ impl Queues {
         &self,
         queue: &Queue,
         prefix: String,
-        after: Vec<u8>,
+        after_key: Vec<u8>,
         visit: &mut (dyn FnMut(&str, ArchivedJob) -> bool + Send),
     ) -> Result<(), NodeError> {
         let mut decode_result = Ok(());
@@ -187,7 +188,12 @@ impl Queues {
             }
         };
         self.kv
-            .visit_objects(queue.id, forward_range(prefix, after), PAGE_ROWS, visit_row)
+            .visit_objects(
+                queue.id,
+                forward_range(prefix, after_key),
+                PAGE_ROWS,
+                visit_row,
+            )
             .await?;
         decode_result
     }
@@ -197,7 +203,7 @@ impl Queues {
         queue: &Queue,
     ) -> Result<BTreeSet<String>, NodeError> {
         let mut groups = BTreeSet::new();
-        let mut collect = |group: &str, _| {
+        let mut collect_group = |group: &str, _| {
             groups.insert(group.to_owned());
             true
         };
@@ -205,7 +211,7 @@ impl Queues {
             queue,
             archive::ARCHIVE_KEY_PREFIX.to_owned(),
             Vec::new(),
-            &mut collect,
+            &mut collect_group,
         )
         .await?;
         Ok(groups)
@@ -306,17 +312,22 @@ impl Queues {
 
     async fn drop_archived(&self, queue: &Queue, group: &str) -> Result<usize, NodeError> {
         let mut dropped_count = 0;
-        let mut after = Vec::new();
+        let mut after_key = Vec::new();
         loop {
             let mut page = Vec::new();
-            let mut collect = |job_group: &str, archived_job| {
+            let mut add_to_page = |job_group: &str, archived_job| {
                 if job_group == group {
                     page.push(archived_job);
                 }
                 page.len() < PAGE_ROWS
             };
-            self.visit_archive(queue, archive::group_prefix(group), after, &mut collect)
-                .await?;
+            self.visit_archive(
+                queue,
+                archive::group_prefix(group),
+                after_key,
+                &mut add_to_page,
+            )
+            .await?;
 
             let delete_results = try_join_all(
                 page.iter()
@@ -330,7 +341,7 @@ impl Queues {
             let Some(last_job) = page.get(PAGE_ROWS - 1) else {
                 return Ok(dropped_count);
             };
-            after = last_job.key.user_key().to_vec();
+            after_key = last_job.key.user_key().to_vec();
         }
     }
 
@@ -343,7 +354,7 @@ impl Queues {
 
         let mut oldest_jobs = BTreeMap::new();
         let mut dead_count = 0;
-        let mut collect = |job_group: &str, archived_job: ArchivedJob| {
+        let mut keep_if_among_oldest = |job_group: &str, archived_job: ArchivedJob| {
             if job_group == group {
                 dead_count += 1;
                 oldest_jobs.insert(
@@ -364,7 +375,7 @@ impl Queues {
             queue,
             archive::group_prefix(group),
             Vec::new(),
-            &mut collect,
+            &mut keep_if_among_oldest,
         )
         .await?;
         if oldest_jobs.is_empty() {

@@ -68,7 +68,7 @@ struct PartitionCounts {
 
 /// The cached result of this node's latest scan of a queue.
 pub(super) struct CachedScan {
-    by_partition: BTreeMap<PartitionId, PartitionCounts>,
+    counts_by_partition: BTreeMap<PartitionId, PartitionCounts>,
     partitions: Partitions,
     counts: JobCounts,
     ended_at: Instant,
@@ -259,13 +259,14 @@ impl Queues {
         let (counts, rows_to_advance) = worker::run_blocking("counting jobs", move || {
             this.kv.wait_for_index_to_catch_up()?;
             let started_at = time::mono();
-            let mut by_partition = cached_scan
+            let mut counts_by_partition = cached_scan
                 .take()
-                .map(|scan| scan.by_partition)
+                .map(|scan| scan.counts_by_partition)
                 .unwrap_or_default();
-            let (counts, rows_to_advance) = this.scan(&queue, partitions, &mut by_partition)?;
+            let (counts, rows_to_advance) =
+                this.scan(&queue, partitions, &mut counts_by_partition)?;
             *cached_scan = Some(CachedScan {
-                by_partition,
+                counts_by_partition,
                 partitions,
                 counts,
                 ended_at: time::mono(),
@@ -293,7 +294,7 @@ impl Queues {
         &self,
         queue: &Queue,
         partitions: Partitions,
-        by_partition: &mut BTreeMap<PartitionId, PartitionCounts>,
+        counts_by_partition: &mut BTreeMap<PartitionId, PartitionCounts>,
     ) -> Result<(JobCounts, Vec<IndexKey>), NodeError> {
         let mut counts = JobCounts::default();
         let mut most_blocked_group = None;
@@ -318,7 +319,7 @@ impl Queues {
             } else {
                 None
             };
-            let partition_counts = match by_partition.remove(&partition) {
+            let partition_counts = match counts_by_partition.remove(&partition) {
                 Some(partition_counts)
                     if merkle_root.is_some()
                         && partition_counts.merkle_root == merkle_root
@@ -335,7 +336,7 @@ impl Queues {
             };
             counts.add(partition_counts.counts);
             most_blocked_group = most_blocked_group.max(partition_counts.most_blocked_group);
-            by_partition.insert(partition, partition_counts);
+            counts_by_partition.insert(partition, partition_counts);
         }
 
         let mut blocked_groups = self.blocked_groups.lock();

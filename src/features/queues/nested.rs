@@ -97,28 +97,28 @@ impl JobRun {
         argument: Option<&str>,
         call: impl Future<Output = Result<String, NodeError>>,
     ) -> Result<String, NodeError> {
-        let request_hash = call_identity.map(|call_identity| hash_of(&call_identity));
+        let identity_hash = call_identity.map(|call_identity| hash_of(&call_identity));
         let argument_hash = hash_of(&argument);
-        if let Some(request_hash) = request_hash
+        if let Some(identity_hash) = identity_hash
             && *self
                 .argument_hashes
                 .lock()
-                .entry(request_hash)
+                .entry(identity_hash)
                 .or_insert(argument_hash)
                 != argument_hash
         {
             return Err(ObjectError::Refused(Refusal::OnceKeyReused).into());
         }
         if let Some(result) =
-            request_hash.and_then(|request_hash| self.saved_progress.result_of(request_hash))
+            identity_hash.and_then(|identity_hash| self.saved_progress.result_of(identity_hash))
         {
             return Ok(result.to_owned());
         }
 
         let _permit = self.call_permits.acquire().await;
         let result = call.await?;
-        if let Some(request_hash) = request_hash {
-            self.progress.lock().add(request_hash, &result);
+        if let Some(identity_hash) = identity_hash {
+            self.progress.lock().add(identity_hash, &result);
         }
         Ok(result)
     }

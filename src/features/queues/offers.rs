@@ -178,9 +178,11 @@ impl Queues {
             return None;
         }
 
-        let mut offers = queue.offer_state.lock().await;
-        self.update_window(queue, &mut offers, now_ms).await.ok()?;
-        let partition = offers
+        let mut offer_state = queue.offer_state.lock().await;
+        self.update_window(queue, &mut offer_state, now_ms)
+            .await
+            .ok()?;
+        let partition = offer_state
             .window
             .preferred_partition(&self.offer_context(queue, now_ms))?;
         owners
@@ -196,9 +198,9 @@ impl Queues {
         now_ms: u64,
         limit: usize,
     ) -> Result<Offer, NodeError> {
-        let mut offers = queue.offer_state.lock().await;
-        self.update_window(queue, &mut offers, now_ms).await?;
-        Ok(offers
+        let mut offer_state = queue.offer_state.lock().await;
+        self.update_window(queue, &mut offer_state, now_ms).await?;
+        Ok(offer_state
             .window
             .offer(&self.offer_context(queue, now_ms), limit))
     }
@@ -212,15 +214,15 @@ impl Queues {
     ) -> Result<(), NodeError> {
         let started_at = MonotonicTime::now();
         loop {
-            let mut offers = queue.offer_state.lock().await;
+            let mut offer_state = queue.offer_state.lock().await;
             let mut changes = self
-                .update_window(queue, &mut offers, request_time_ms)
+                .update_window(queue, &mut offer_state, request_time_ms)
                 .await?;
             let waited_ms = time::millis(started_at.elapsed());
-            let next_offer_in_ms = offers
+            let next_offer_in_ms = offer_state
                 .window
                 .next_offer_in_ms(&self.offer_context(queue, request_time_ms + waited_ms));
-            drop(offers);
+            drop(offer_state);
 
             let remaining_ms = next_offer_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
             if remaining_ms == 0 {
@@ -265,7 +267,7 @@ impl Queues {
     async fn update_window(
         self: &Arc<Self>,
         queue: &Queue,
-        offers: &mut OfferState,
+        offer_state: &mut OfferState,
         now_ms: u64,
     ) -> Result<watch::Receiver<()>, NodeError> {
         let bucket = queue.id;
@@ -273,7 +275,7 @@ impl Queues {
         let mut changes = self
             .store
             .change_feeds()
-            .drain(bucket, offers.cursor)
+            .drain(bucket, offer_state.cursor)
             .ok_or(NodeError::Busy)?;
         let layout_version = Some(self.control.view().state.layout.version);
         let repair_count = self.store.damage().repair_count();
@@ -282,11 +284,11 @@ impl Queues {
 
         if changes.has_gap
             || changes.keys.len() > CHANGED_KEYS_MAX
-            || offers.layout_version != layout_version
-            || offers.home_partitions != owners.home_partitions
-            || offers.repair_count != repair_count
+            || offer_state.layout_version != layout_version
+            || offer_state.home_partitions != owners.home_partitions
+            || offer_state.repair_count != repair_count
         {
-            *offers = OfferState {
+            *offer_state = OfferState {
                 layout_version,
                 repair_count,
                 home_partitions: owners.home_partitions.clone(),
@@ -298,14 +300,16 @@ impl Queues {
         for key in &changes.keys {
             let (key, partition, header_and_version) =
                 self.read_local_row(bucket, &owners.home_partitions, &key.0)?;
-            offers.window.update_row(key, partition, header_and_version);
+            offer_state
+                .window
+                .update_row(key, partition, header_and_version);
         }
         // Advance the cursor only after all reads have succeeded, so that a failed read is retried.
-        offers.cursor = Some(changes.next_cursor);
+        offer_state.cursor = Some(changes.next_cursor);
 
-        while let Some(start_position) = offers.window.refill_position(now_ms).cloned() {
+        while let Some(start_position) = offer_state.window.refill_position(now_ms).cloned() {
             if !Box::pin(self.wait_for_ready_index(bucket)).await? {
-                offers.layout_version = None;
+                offer_state.layout_version = None;
             }
 
             let home_partitions = owners.home_partitions.clone();
@@ -314,9 +318,11 @@ impl Queues {
                 this.read_ready_page(bucket, &home_partitions, &start_position, now_ms)
             })
             .await?;
-            offers.window.extend_to(end_position);
+            offer_state.window.extend_to(end_position);
             for (key, partition, header_and_version) in rows {
-                offers.window.update_row(key, partition, header_and_version);
+                offer_state
+                    .window
+                    .update_row(key, partition, header_and_version);
             }
         }
         Ok(changes.change_receiver)

@@ -55,7 +55,7 @@ pub struct JobsChanged {
 /// Decodes a row, which holds the jobs of one group. Returns an empty row for a missing value.
 pub(super) fn decode_stored_row(value: Option<&Sibling>) -> Result<QueueRow, NodeError> {
     value
-        .and_then(|it| it.live_value(0))
+        .and_then(|sibling| sibling.live_value(0))
         .map_or(Some(QueueRow::default()), |(_, body)| {
             QueueRow::decode(&body.0)
         })
@@ -319,12 +319,12 @@ impl Queues {
             )?
             .dead_jobs;
             let key = String::from_utf8_lossy(&listed_key.key);
-            let key = archive::group_of_key(&key).unwrap_or(&key);
+            let group = archive::group_of_key(&key).unwrap_or(&key);
             jobs.extend(
                 dead_jobs
                     .into_iter()
                     .rev()
-                    .map(|job| JobView::from_stored(key, job, None)),
+                    .map(|job| JobView::from_stored(group, job, None)),
             );
         }
 

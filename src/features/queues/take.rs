@@ -186,11 +186,11 @@ impl Queues {
             NEXT_JOB_SEARCH_TIMEOUT,
             self.find_next_row(queue, receipt, options),
         );
-        let next_row = search.await.unwrap_or(Err(NodeError::TooSlow {
+        let next_row_key = search.await.unwrap_or(Err(NodeError::TooSlow {
             budget: NEXT_JOB_SEARCH_TIMEOUT,
         }));
 
-        let is_same_row = matches!(&next_row, Ok(Some(key)) if *key == receipt.job_id.row_key);
+        let is_same_row = matches!(&next_row_key, Ok(Some(key)) if *key == receipt.job_id.row_key);
         let proposed_at = time::mono();
         let reply = self
             .apply_report(
@@ -201,7 +201,7 @@ impl Queues {
             )
             .await?;
 
-        let lease_result = match next_row {
+        let lease_result = match next_row_key {
             Ok(Some(key)) if is_same_row => {
                 self.jobs_from_replies(queue, options, proposed_at, &[key], vec![Ok(reply)])
             }

@@ -96,10 +96,11 @@ impl IdView {
         programs: &ProgramList,
         sessions: &ProgramSessions,
         key: &IndexKey,
-        holder: Option<&str>,
+        holder_session_id: Option<&str>,
     ) -> Self {
-        let next_holder = programs.next_holder(sessions, key, holder);
-        let holder = holder.and_then(|session_id| programs.describe_holder(sessions, session_id));
+        let next_holder = programs.next_holder(sessions, key, holder_session_id);
+        let holder =
+            holder_session_id.and_then(|session_id| programs.describe_holder(sessions, session_id));
         Self {
             since: if holder.is_some() { self.since } else { None },
             holder,

@@ -105,14 +105,14 @@ impl<'e> Event<'e> {
         // Some content types, such as `application/x-ndjson`, have "json" in their name but are not
         // JSON. The event keeps such a content type, and carries the value as a string.
         let is_json_like = !declares_json && content_type.to_ascii_lowercase().contains("json");
-        let json = if text.is_some() && coding::may_be_json(content_type) && !is_json_like {
+        let portability = if text.is_some() && coding::may_be_json(content_type) && !is_json_like {
             JsonPortability::classify(body)
         } else {
             JsonPortability::Invalid
         };
 
         (self.datacontenttype, self.contentencoding) = (content_type, content_encoding);
-        if let JsonPortability::Portable(json) = json {
+        if let JsonPortability::Portable(json) = portability {
             self.data = embed::to_single_line(json);
             self.datacontenttype = if declares_json {
                 content_type
@@ -120,7 +120,7 @@ impl<'e> Event<'e> {
                 "application/json"
             };
         } else if let Some(text) = text
-            && matches!(json, JsonPortability::Invalid)
+            && matches!(portability, JsonPortability::Invalid)
             && !declares_json
             && !text.contains('\0')
         {

@@ -109,7 +109,7 @@ impl SinkService {
         let free_bytes = self.disk.health().space.map_or(u64::MAX, |space| {
             space.free_bytes.saturating_sub(self.disk.reserve_bytes())
         });
-        let remaining_bytes = log_bytes_max
+        let log_headroom_bytes = log_bytes_max
             .saturating_sub(status.log_bytes)
             .min(free_bytes);
 
@@ -145,7 +145,7 @@ impl SinkService {
                         .max(1),
                 );
                 u64::try_from(
-                    u128::from(remaining_bytes) * u128::from(wall_ms - backlog_since_ms)
+                    u128::from(log_headroom_bytes) * u128::from(wall_ms - backlog_since_ms)
                         / growth_bytes
                         / u128::from(HOUR_MS),
                 )

@@ -46,7 +46,7 @@ const LEFTOVER_AFTER_MS: [u64; 2] = [2_000, 8_000];
 /// The time limit for scanning one bucket in each tick.
 const SCAN_MS_PER_TICK: u64 = 100;
 const CONCURRENCY_MAX: usize = 32;
-const PAGE_KEYS: usize = 1000;
+const KEYS_PER_PAGE: usize = 1000;
 
 pub(super) struct OutboxScanner {
     kv: Keys,
@@ -115,9 +115,9 @@ impl OutboxScanner {
             tick::next(TICK_INTERVAL).await;
             let buckets = self.strong_buckets();
             if std::mem::replace(&mut had_buckets, !buckets.is_empty()) {
-                let outboxes = Arc::clone(self);
+                let scanner = Arc::clone(self);
                 if let Err(error) = worker::run_blocking("finding outboxes", move || {
-                    outboxes.find_leftovers(&buckets)
+                    scanner.find_leftovers(&buckets)
                 })
                 .await
                 {
@@ -296,11 +296,11 @@ impl OutboxScanner {
         bucket: BucketId,
         after: Blob,
     ) -> Result<Vec<Blob>, NodeError> {
-        let outboxes = Arc::clone(self);
+        let scanner = Arc::clone(self);
         worker::run_blocking("finding outboxes", move || {
-            let mut scans = outboxes.scans.lock();
+            let mut scans = scanner.scans.lock();
             let scan_state = scans.entry(bucket).or_default();
-            outboxes.update_candidates(bucket, scan_state, 30 * SCAN_MS_PER_TICK)?;
+            scanner.update_candidates(bucket, scan_state, 30 * SCAN_MS_PER_TICK)?;
             if !scan_state.unscanned_partitions.is_empty() {
                 return Err(NodeError::Busy);
             }
@@ -309,10 +309,10 @@ impl OutboxScanner {
 
             // List an unreadable key too, because its outbox may be non-empty.
             let may_have_outbox =
-                |key: IndexKey| !matches!(outboxes.oldest_outbox_version(&key), Ok(None));
+                |key: IndexKey| !matches!(scanner.oldest_outbox_version(&key), Ok(None));
             let outbox_keys =
                 later_keys.filter(|key| index_key(bucket, key).is_some_and(may_have_outbox));
-            Ok(outbox_keys.take(PAGE_KEYS).cloned().collect())
+            Ok(outbox_keys.take(KEYS_PER_PAGE).cloned().collect())
         })
         .await
     }

@@ -270,7 +270,7 @@ impl SinkService {
             return Ok(());
         }
 
-        let request_leased = |(node, lease)| {
+        let list_leased_ids = |(node, lease)| {
             self.request_node(
                 node,
                 SinkRequest::ListLeased {
@@ -284,7 +284,7 @@ impl SinkService {
         for response in join_all(
             parse_batch_leases(batch_id)?
                 .into_iter()
-                .map(request_leased),
+                .map(list_leased_ids),
         )
         .await
         {
@@ -625,7 +625,7 @@ impl SinkService {
             return None;
         }
 
-        let stored_entries: Vec<_> = self
+        let entries_by_segment: Vec<_> = self
             .lock_backlog()
             .held_entries(log_id)
             .filter(|(segment, _)| segment.partition == partition)
@@ -633,7 +633,7 @@ impl SinkService {
             .collect();
 
         let mut ids = Vec::new();
-        for (segment, stored_entries) in stored_entries {
+        for (segment, stored_entries) in entries_by_segment {
             let undelivered = DeliveryProgress::from_object(
                 self.store.read(&segment.progress_key()).ok()?.as_deref(),
             )

@@ -101,7 +101,7 @@ struct DeliveryResult {
     /// For a rejected batch, `summary` followed by the response body.
     rejection_reason: String,
     /// The individual events that the receiver refused in a 2xx response, each with its reason.
-    refused: BTreeMap<EntryId, String>,
+    refused_events: BTreeMap<EntryId, String>,
     retry_after: Duration,
 }
 
@@ -120,8 +120,8 @@ enum DeliveryError {
     Job(#[from] JobError),
     #[error("the app's result confirms nothing: {problem}")]
     Unconfirmed { problem: &'static str },
-    #[error("the receiver did not answer in {} s", deadline.as_secs())]
-    Timeout { deadline: Duration },
+    #[error("the receiver did not answer in {} s", time_limit.as_secs())]
+    Timeout { time_limit: Duration },
 }
 
 impl DeliveryResult {
@@ -130,7 +130,7 @@ impl DeliveryResult {
             response_kind,
             summary,
             rejection_reason: String::new(),
-            refused: BTreeMap::new(),
+            refused_events: BTreeMap::new(),
             retry_after: Duration::ZERO,
         }
     }
@@ -139,8 +139,8 @@ impl DeliveryResult {
         let summary = format!("the receiver answers {}", response.head.status);
         match ReceiverResponse::from_http_status(response.head.status.as_u16()) {
             ReceiverResponse::Accepted => match refusals_in_response(response, body, batch) {
-                Ok(refused) => Self {
-                    refused,
+                Ok(refused_events) => Self {
+                    refused_events,
                     ..Self::new(ReceiverResponse::Accepted, summary)
                 },
                 Err(problem) => Self::new(
@@ -218,14 +218,14 @@ fn refusals_in_body(
     body: &[u8],
     batch: &[RenderedEvent],
 ) -> Result<BTreeMap<EntryId, String>, &'static str> {
-    let check_in_batch = |Refusal { id, why }| {
+    let validate_refusal = |Refusal { id, why }| {
         let id = EntryId::parse(&id).filter(|id| batch.iter().any(|event| event.entry.1 == *id));
         id.map(|id| (id, why))
             .ok_or("it refuses an id that is not in the batch")
     };
     verdict::parse_refusal_response(body)?
         .into_iter()
-        .map(check_in_batch)
+        .map(validate_refusal)
         .collect()
 }
 
@@ -358,7 +358,7 @@ impl Sender {
                     Some(delivery_result.rejection_reason.as_str())
                 } else {
                     delivery_result
-                        .refused
+                        .refused_events
                         .get(&event.entry.1)
                         .map(String::as_str)
                 };
@@ -441,9 +441,7 @@ impl Sender {
         let result = timeout(time_limit, request).await;
 
         let delivery_result = result
-            .unwrap_or(Err(DeliveryError::Timeout {
-                deadline: time_limit,
-            }))
+            .unwrap_or(Err(DeliveryError::Timeout { time_limit }))
             .unwrap_or_else(|error| {
                 DeliveryResult::new(ReceiverResponse::Failed, error.to_string())
             });
@@ -524,7 +522,7 @@ impl Sender {
             input: format!("[{}]", join_events(batch)),
             lease: None,
         };
-        let output = match self.service.app.run_job(job).await {
+        let output = match self.service.app_job_runner.run_job(job).await {
             Err(JobError::NotStarted(reason)) => {
                 return Ok(DeliveryResult::new(
                     ReceiverResponse::Unavailable,
@@ -536,10 +534,10 @@ impl Sender {
             }
             Ok(output) => output,
         };
-        let refused = refusals_in_body(output.as_bytes(), batch)
+        let refused_events = refusals_in_body(output.as_bytes(), batch)
             .map_err(|problem| DeliveryError::Unconfirmed { problem })?;
         Ok(DeliveryResult {
-            refused,
+            refused_events,
             ..DeliveryResult::new(ReceiverResponse::Accepted, String::new())
         })
     }

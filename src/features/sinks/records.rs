@@ -21,7 +21,7 @@ use ringfort_proto::kv::object::{Object, merge};
 use super::SinkService;
 
 /// The maximum number of records that are read concurrently.
-const CONCURRENCY_MAX: usize = 32;
+const CONCURRENT_READS_MAX: usize = 32;
 /// The timeout for all reads of one batch. It is short, because another node may be waiting for the
 /// batch on behalf of a client.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -127,16 +127,16 @@ impl SinkService {
 
         let mut reads = pin!(
             stream::iter(reads)
-                .buffer_unordered(CONCURRENCY_MAX)
+                .buffer_unordered(CONCURRENT_READS_MAX)
                 .take_until(tokio::time::sleep(READ_TIMEOUT))
         );
 
         let mut records = BTreeMap::new();
-        let mut total_bytes = 0;
-        while total_bytes < 4 * bytes_max
+        let mut record_bytes = 0;
+        while record_bytes < 4 * bytes_max
             && let Some((key, record)) = reads.next().await
         {
-            total_bytes += record.as_ref().map_or(0, Object::approx_size);
+            record_bytes += record.as_ref().map_or(0, Object::approx_size);
             records.insert(key, record);
         }
 

@@ -17,7 +17,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 use ringfort_runtime::error::NodeError;
 
-const PAGE_KEYS: usize = 2000;
+const PAGE_KEYS_MAX: usize = 2000;
 /// The memory limit for the deletes, enough for about a million short keys. The deletes are held in
 /// memory until the restored bucket replaces the old one.
 const DELETES_BYTES_MAX: usize = 192 << 20;
@@ -47,11 +47,11 @@ impl SinkService {
                     delete_for_key(key, object, old_bucket.definition.kind, now_ms)
                         .map(|delete| (key.to_vec(), delete)),
                 );
-                next_cursor = (page_deletes.len() >= PAGE_KEYS).then(|| key.to_vec());
+                next_cursor = (page_deletes.len() >= PAGE_KEYS_MAX).then(|| key.to_vec());
                 next_cursor.is_none()
             };
             self.kv
-                .visit_objects(old_bucket.id, range.clone(), PAGE_KEYS, collect)
+                .visit_objects(old_bucket.id, range.clone(), PAGE_KEYS_MAX, collect)
                 .await?;
 
             let exclude_restored_key = |key: &[u8], object: &Object| {
@@ -69,7 +69,12 @@ impl SinkService {
             // receiver.
             if old_bucket.definition.kind != Kind::Siblings {
                 self.kv
-                    .visit_objects(staging_bucket_id, range, PAGE_KEYS, exclude_restored_key)
+                    .visit_objects(
+                        staging_bucket_id,
+                        range,
+                        PAGE_KEYS_MAX,
+                        exclude_restored_key,
+                    )
                     .await?;
             }
 

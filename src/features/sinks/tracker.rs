@@ -404,7 +404,7 @@ impl SinkService {
         while started_at.elapsed() < TICK_INTERVAL
             && self.store.overlay_bytes() < UNINDEXED_BYTES_MAX / 4
         {
-            let Some((segment, finished_numbers)) = self.lock_backlog().take_removable_entries()
+            let Some((segment, entry_numbers)) = self.lock_backlog().take_removable_entries()
             else {
                 break;
             };
@@ -412,7 +412,7 @@ impl SinkService {
             // Schedule another check of the segment, in case one of the removals below fails.
             self.backlog.lock().recheck_segment(segment);
 
-            for number in finished_numbers.iter() {
+            for number in entry_numbers.iter() {
                 let pending_write = self
                     .store
                     .remove_without_read(&EntryId { segment, number }.index_key())?;

@@ -224,8 +224,8 @@ impl SiteService {
                 lease_ms,
                 entries_max,
             } if direction.sends() => {
-                let sizer = BatchSizer::with_entry_limit(entries_max);
-                self.handle_fetch(terms, level, acked_batch, lease_ms, sizer)
+                let batch_sizer = BatchSizer::with_entry_limit(entries_max);
+                self.handle_fetch(terms, level, acked_batch, lease_ms, batch_sizer)
                     .await?
             }
             Call::Read(keys) if direction.sends() => {
@@ -296,14 +296,14 @@ impl SiteService {
         format_level: FormatLevel,
         confirmed_batch_id: Option<String>,
         lease_ms: u64,
-        sizer: BatchSizer,
+        batch_sizer: BatchSizer,
     ) -> Result<Reply, NodeError> {
         if let Some(batch_id) = confirmed_batch_id {
             self.confirm_batch(&batch_id).await?;
         }
 
         let lease_duration = Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX));
-        let Some(batch) = self.lease_log_batch(lease_duration, sizer).await? else {
+        let Some(batch) = self.lease_log_batch(lease_duration, batch_sizer).await? else {
             return Ok(Reply::Objects {
                 batch_id: None,
                 object_batch: ObjectBatch::default(),
@@ -311,7 +311,7 @@ impl SiteService {
             });
         };
         let read_result = self
-            .read_object_batch(terms, format_level, batch.keys, sizer)
+            .read_object_batch(terms, format_level, batch.keys, batch_sizer)
             .await;
         self.withhold_keys(&batch.id, &read_result.failures.keys)
             .await?;

@@ -38,7 +38,7 @@ impl SiteService {
         (self.cluster.runs_singleton_work() && self.cluster.is_serving()).then(|| link.clone())
     }
 
-    async fn drive(&self, link: &Link, dial_config: &DialConfig) {
+    async fn run_link_loops(&self, link: &Link, dial_config: &DialConfig) {
         let transfer_errors = <[Mutex<Option<String>>; 2]>::default();
         let comparison_requests = watch::Sender::new(None);
         let [send_error, receive_error] = &transfer_errors;
@@ -228,7 +228,7 @@ impl Worker for SiteService {
             }
         };
         tokio::select! {
-            () = Box::pin(self.drive(driven_link, dial_config)) => {}
+            () = Box::pin(self.run_link_loops(driven_link, dial_config)) => {}
             () = link_changed => {}
         }
         Wake::Now

@@ -278,7 +278,7 @@ impl<'s> LinkFlow<'s> {
                 .merge_object_batch(&self.link.terms, &purge_floors, object_batch)
                 .await;
             failures.merge(merge_failures);
-            let progress_check = stall_counter.record(object_count, keys_to_reread.len());
+            let stall_check_result = stall_counter.record(object_count, keys_to_reread.len());
             let pending_keys = [remaining_keys, keys_to_reread].concat();
             if pending_keys.is_empty() {
                 break;
@@ -286,7 +286,7 @@ impl<'s> LinkFlow<'s> {
 
             purge_floors = self.site.purge_floors();
             let read_call = async {
-                progress_check.and(Ok(self
+                stall_check_result.and(Ok(self
                     .connection
                     .call(Call::Read(pending_keys.clone()))
                     .await?))

@@ -29,7 +29,7 @@ use ringfort_runtime::settings::calls::{CallError, IsolatedCopyError, OutboundCo
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long this site sends the base data format after the other site has refused a newer one. It
 /// then tries the newer format again, in case the other site has been upgraded.
-const LEVEL_RETRY_DELAY: Duration = Duration::from_secs(3600);
+const FORMAT_RETRY_DELAY: Duration = Duration::from_secs(3600);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
 /// Error texts from the other site are truncated to this many characters.
@@ -82,7 +82,7 @@ pub(super) struct SiteConnection<'s> {
     /// The newest format level (data format version) that both sites accept, as of the last reply.
     pub(super) format_level: FormatLevel,
     /// When the other site last refused this site's newest format level.
-    level_refused_at: Option<Instant>,
+    format_refused_at: Option<Instant>,
 }
 
 /// Returns the `HOST:PORT` part of an address, which is the form that `may_call` uses.
@@ -157,7 +157,7 @@ impl<'s> SiteConnection<'s> {
             retry_after: Duration::ZERO,
             has_lost_response: false,
             format_level: exchange::BASE_FORMAT_LEVEL,
-            level_refused_at: None,
+            format_refused_at: None,
         }
     }
 
@@ -198,12 +198,12 @@ impl<'s> SiteConnection<'s> {
         call: Call,
         idle_timeout: Duration,
     ) -> Result<Reply, NodeError> {
-        let was_level_refused = self
-            .level_refused_at
-            .is_some_and(|refused_at| refused_at.elapsed() < LEVEL_RETRY_DELAY);
+        let was_format_refused = self
+            .format_refused_at
+            .is_some_and(|refused_at| refused_at.elapsed() < FORMAT_RETRY_DELAY);
 
         let mut frame = self.site.new_frame(
-            if was_level_refused {
+            if was_format_refused {
                 exchange::BASE_FORMAT_LEVEL
             } else {
                 self.site.accepted_format_level()
@@ -220,7 +220,7 @@ impl<'s> SiteConnection<'s> {
             return reply;
         }
 
-        self.level_refused_at = Some(time::mono());
+        self.format_refused_at = Some(time::mono());
         frame.level = exchange::BASE_FORMAT_LEVEL;
         self.try_each_address(frame.encode().into(), idle_timeout)
             .await

@@ -36,9 +36,10 @@ const DEFAULT_INVITE_TTL_MS: u64 = 3_600_000;
 /// The maximum number of keys per bucket that a site inspects before linking. Reading this many
 /// takes a few seconds.
 const INSPECTED_KEYS_MAX: usize = 100_000;
+/// The upper limit for an invite's lifetime, and for the replication lag that raises an alarm.
 const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
-fn parse_duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
+fn bounded_duration_ms(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
     let duration_ms = text
         .map_or(Ok(default_ms), units::parse_duration_ms)
         .map_err(|error| invalid_field_error(field, error))?;
@@ -88,7 +89,7 @@ impl SiteService {
                 .direction
                 .or(existing_terms.map(|terms| terms.direction))
                 .unwrap_or_default(),
-            lag_alarm_ms: parse_duration(
+            lag_alarm_ms: bounded_duration_ms(
                 "behind",
                 request.lag_alarm_after.as_deref(),
                 default_lag_alarm_ms,
@@ -96,7 +97,7 @@ impl SiteService {
         };
 
         let expires_ms = self.cluster.earliest_time_ms()
-            + parse_duration("ttl", request.ttl.as_deref(), DEFAULT_INVITE_TTL_MS)?;
+            + bounded_duration_ms("ttl", request.ttl.as_deref(), DEFAULT_INVITE_TTL_MS)?;
 
         let mut addresses = request.addresses;
         if addresses.is_empty() {
@@ -188,13 +189,17 @@ impl SiteService {
             .as_ref()
             .ok_or(NodeError::Unconfirmed)?
             .context_secret();
-        let derive_half = |tag: &[u8]| {
+        let derive_secret_half = |tag: &[u8]| {
             derivation_key
                 .reveal()
                 .mac_16(&[tag, invite_dial_config.secret.reveal().as_bytes()])
         };
         let secret = Secret::new(codec::base64url(
-            &[derive_half(b"site secret 1"), derive_half(b"site secret 2")].concat(),
+            &[
+                derive_secret_half(b"site secret 1"),
+                derive_secret_half(b"site secret 2"),
+            ]
+            .concat(),
         ));
         let link_dial_config = DialConfig {
             secret,

@@ -394,14 +394,14 @@ impl SiteService {
         let mut log_writes = stream::iter(objects)
             .map(log_object)
             .buffer_unordered(CONCURRENCY_MAX);
-        let mut remaining_objects = Vec::new();
+        let mut successful_objects = Vec::new();
         while let Some((changed_key, foreign_object, log_result)) = log_writes.next().await {
             match log_result {
-                Ok(()) => remaining_objects.push((changed_key, foreign_object)),
+                Ok(()) => successful_objects.push((changed_key, foreign_object)),
                 Err(error) => failures.add([changed_key], error),
             }
         }
-        remaining_objects
+        successful_objects
     }
 
     async fn log_for_sinks(

@@ -217,8 +217,8 @@ pub fn parse_charset(content_type: &str) -> Option<Encoding> {
     let mut parameters = content_type
         .split(';')
         .filter_map(|parameter| parameter.split_once('='));
-    let (_, name) = parameters.find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))?;
-    Encoding::from_name(name.trim().trim_matches('"'))
+    let (_, charset) = parameters.find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))?;
+    Encoding::from_name(charset.trim().trim_matches('"'))
 }
 
 async fn send_get(

@@ -100,6 +100,7 @@ impl From<FileRefusal> for RunFailure {
 /// One import attempt. It collects the results to report.
 struct Attempt<'a> {
     sources: &'a Sources,
+    /// The source's name.
     name: &'a str,
     source: &'a Source,
     lease: Lease,
@@ -246,9 +247,9 @@ impl Attempt<'_> {
     async fn import(&mut self, last_import: Option<&ImportedFile>) -> Result<(), RunFailure> {
         let settings = Arc::clone(&self.sources.settings.borrow());
         let etag = last_import.and_then(|last_import| last_import.etag.as_deref());
-        let fetched =
+        let fetched_file =
             fetch::fetch(self.source, etag, &settings, &self.sources.imports.disk).await?;
-        let etag = match fetched {
+        let etag = match fetched_file {
             None => etag.map(str::to_owned),
             Some((_, file_info))
                 if last_import.is_some_and(|last_import| last_import.hash == file_info.hash()) =>
@@ -300,7 +301,7 @@ impl Attempt<'_> {
                 has_lost_final_newline,
                 ..comparison
             }
-            .approval_reason(definition.max_removed_percent)
+            .reason_to_require_approval(definition.max_removed_percent)
         } else {
             has_lost_final_newline.then_some(ImportFailure::FinalNewlineLost)
         };
@@ -541,9 +542,9 @@ impl Attempt<'_> {
 }
 
 async fn is_unicode_file(file: &File) -> Result<bool, NodeError> {
-    const DESCRIPTION: &str = "reading the file of a source";
-    let file = file.try_clone().map_err(NodeError::io(DESCRIPTION))?;
-    ringfort_runtime::worker::run_blocking_io(DESCRIPTION, move || is_unicode_text(&file)).await
+    const OPERATION_NAME: &str = "reading the file of a source";
+    let file = file.try_clone().map_err(NodeError::io(OPERATION_NAME))?;
+    ringfort_runtime::worker::run_blocking_io(OPERATION_NAME, move || is_unicode_text(&file)).await
 }
 
 fn parse_options_for(

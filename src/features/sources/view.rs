@@ -102,6 +102,7 @@ impl SourceRunView {
         parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
+    /// The run's duration as text, such as `1.5 s`.
     pub fn took(&self) -> String {
         format!("{:.1} s", self.took_ms as f64 / 1000.0)
     }

@@ -231,14 +231,15 @@ impl LocalFile {
         self: &Arc<Self>,
         modify: impl FnOnce(&mut LocalTasks) -> Result<(), TaskError> + Send + 'static,
     ) -> Result<(), NodeError> {
-        const DESCRIPTION: &str = "writing the state of tasks";
+        const WRITE_DESCRIPTION: &str = "writing the state of tasks";
         let file = Arc::clone(self);
-        let result = worker::run_blocking(DESCRIPTION, move || {
+        let result = worker::run_blocking(WRITE_DESCRIPTION, move || {
             let dir = file.dir.lock();
             let mut local_tasks = file.state.borrow().clone();
             modify(&mut local_tasks)?;
             if local_tasks.tasks != file.state.borrow().tasks {
-                store::tasks::write(&dir, &local_tasks).map_err(NodeError::io(DESCRIPTION))?;
+                store::tasks::write(&dir, &local_tasks)
+                    .map_err(NodeError::io(WRITE_DESCRIPTION))?;
             }
 
             file.state.send_replace(local_tasks);

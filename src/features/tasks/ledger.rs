@@ -76,21 +76,21 @@ impl TaskService {
         let mut last_copied_rows: BTreeMap<u64, u64> = BTreeMap::new();
         loop {
             tokio::time::sleep(COPY_INTERVAL).await;
-            let previously_copied = std::mem::take(&mut last_copied_rows);
+            let previous_row_numbers = std::mem::take(&mut last_copied_rows);
 
             for dispatcher in [&self.cluster_dispatcher, &self.local_dispatcher]
                 .into_iter()
-                .filter(|it| it.leadership().is_some())
+                .filter(|dispatcher| dispatcher.leadership().is_some())
             {
-                for (name, task) in &dispatcher.tasks().by_name {
+                for (task_name, task) in &dispatcher.tasks().by_name {
                     let last_copied_row = last_copied_rows
                         .entry(task.id)
-                        .or_insert(previously_copied.get(&task.id).copied().unwrap_or(0));
+                        .or_insert(previous_row_numbers.get(&task.id).copied().unwrap_or(0));
                     if let Err(error) = self
-                        .copy_rows(dispatcher, name, task, last_copied_row)
+                        .copy_rows(dispatcher, task_name, task, last_copied_row)
                         .await
                     {
-                        tracing::debug!(task = name, %error, "rows of the ledger are copied later");
+                        tracing::debug!(task = task_name, %error, "rows of the ledger are copied later");
                     }
                 }
             }
@@ -100,7 +100,7 @@ impl TaskService {
     async fn copy_rows(
         &self,
         dispatcher: &Dispatcher,
-        name: &str,
+        task_name: &str,
         task: &Task,
         last_copied_row: &mut u64,
     ) -> Result<(), NodeError> {
@@ -130,7 +130,7 @@ impl TaskService {
                 let scheduled_time = format_tick(row.ticks.first_ms);
                 let outcome = row.result.outcome.name();
                 tracing::warn!(
-                    task = name,
+                    task = task_name,
                     tick = scheduled_time,
                     outcome,
                     "a run did not succeed; `ringfort task runs` says why"
@@ -146,7 +146,7 @@ impl TaskService {
                     TaskChange::TrimLedger {
                         last_copied_row: *last_copied_row,
                     }
-                    .into_command(name),
+                    .into_command(task_name),
                 )
                 .await?;
         }
@@ -157,14 +157,14 @@ impl TaskService {
     /// incomplete, and a request for a later page fails.
     pub async fn run_history(
         &self,
-        name: &str,
+        task_name: &str,
         before: Option<&str>,
         limit: usize,
         may_see_output: bool,
     ) -> Result<RunsView, NodeError> {
         // Read the `Task` before the bucket. In the opposite order, both reads could miss a row
         // that moves from the `Task` to the bucket.
-        let task = self.find_task(name).await?;
+        let task = self.find_task(task_name).await?;
 
         // The rows of a task that runs on each node are ordered by scheduled time, and a wrong
         // clock may have dated some in the future. List those last. Otherwise they would stay at

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use crate::app_jobs::{AppJob, JobError};
 use crate::tasks::TaskService;
 use ringfort_base::limits::{
-    NODE_HEARTBEAT_TIMEOUT_MS, TASK_FIRST_RETRY_DELAY_MS, TASK_POLL_DELAY_MS_MAX,
+    NODE_HEARTBEAT_TIMEOUT_MS, RUNNER_POLL_DELAY_MS_MAX, TASK_FIRST_RETRY_DELAY_MS,
     TASK_POLL_INTERVAL, TASK_RETRY_AFTER_MAX,
 };
 use ringfort_base::time;
@@ -63,7 +63,8 @@ impl TaskService {
     }
 
     /// Polls this node's own scheduler, which handles the `On::Each` tasks. Also spawns a
-    /// [`Self::run_task`] loop for each task with a `call` that has none yet. Never waits for Raft.
+    /// [`Self::compete_for_attempts`] loop for each task with a `call` that has none yet. Never
+    /// waits for Raft.
     async fn supervise_runners(self: &Arc<Self>) {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {
@@ -86,7 +87,7 @@ impl TaskService {
                     .filter(|(_, task)| task.definition.call_target.is_some())
                 {
                     runners.entry(name.clone()).or_insert_with(|| {
-                        worker::spawn("task", Arc::clone(self).run_task(name.clone()))
+                        worker::spawn("task", Arc::clone(self).compete_for_attempts(name.clone()))
                     });
                 }
             }
@@ -97,24 +98,24 @@ impl TaskService {
 
     /// Whether the task must not run because this cluster is a copy restored from a backup. The
     /// hold ends when an operator promotes the copy to replace the original cluster.
-    fn is_on_hold(&self, name: &str) -> bool {
+    fn is_on_hold(&self, task_name: &str) -> bool {
         let state = self.control.state();
         state
             .tasks
             .by_name
-            .get(name)
+            .get(task_name)
             .is_some_and(|task| state.task_awaits_promotion(&task.definition))
     }
 
-    fn callable_definition(&self, name: &str) -> Option<Definition> {
-        let tasks = self.dispatcher_for_task(name).tasks();
-        Some(tasks.by_name.get(name)?.definition.clone())
+    fn callable_definition(&self, task_name: &str) -> Option<Definition> {
+        let tasks = self.dispatcher_for_task(task_name).tasks();
+        Some(tasks.by_name.get(task_name)?.definition.clone())
             .filter(|definition| definition.call_target.is_some())
     }
 
     /// Competes with the other nodes for the attempts of a task, for as long as the task has a
     /// `call`.
-    async fn run_task(self: Arc<Self>, name: String) {
+    async fn compete_for_attempts(self: Arc<Self>, name: String) {
         let mut backoff = Duration::ZERO;
         let mut holder = self.new_holder(None);
         while !self.is_stopping() && self.callable_definition(&name).is_some() {
@@ -133,13 +134,13 @@ impl TaskService {
 
             // A drained or stopping node polls only occasionally, so that other nodes get the
             // attempts first.
-            let (wait_ms, retry_delay) = if self.cluster.is_draining_or_stopping() {
+            let (long_poll_ms, retry_delay) = if self.cluster.is_draining_or_stopping() {
                 (0, HEARTBEAT_INTERVAL)
             } else {
-                (TASK_POLL_DELAY_MS_MAX, TASK_POLL_INTERVAL)
+                (RUNNER_POLL_DELAY_MS_MAX, TASK_POLL_INTERVAL)
             };
             let Ok(Some(lease)) = self
-                .acquire_attempt(&name, &holder, Duration::from_millis(wait_ms))
+                .acquire_attempt(&name, &holder, Duration::from_millis(long_poll_ms))
                 .await
             else {
                 sleep(retry_delay).await;
@@ -200,10 +201,10 @@ impl TaskService {
     ///
     /// Keeps retrying while there is no Raft leader, so that the attempt can continue. Its result
     /// is still accepted later, unless another node has taken over the run.
-    async fn keep_renewing_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
+    async fn keep_renewing_lease(&self, task_name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
-            match self.renew_attempt(name, fence).await {
+            match self.renew_attempt(task_name, fence).await {
                 Ok(lease) => renewer.renew(lease.valid_for_ms),
                 Err(NodeError::Control(_)) => {
                     drop(renewer);

@@ -146,7 +146,9 @@ impl Driver {
     fn reset_clients(&mut self) {
         self.watches.reset_count.fetch_add(1, Ordering::Relaxed);
         let mut clients = self.watched_bucket.clients.lock();
-        clients.audience.reset(|signal| signal.send_replace(()));
+        clients
+            .stream_subscribers
+            .reset(|signal| signal.send_replace(()));
         for key in clients.waiters.keys() {
             self.tracker.force_read(Blob(key.clone().into()));
         }
@@ -160,8 +162,9 @@ impl Driver {
             CompletedRequest::Poll(node, cursor, page) => {
                 self.polled_owners.remove(&node);
                 let partition_if_watched = |key: &[u8]| {
-                    (clients.audience.is_watched(key) || clients.waiters.contains_key(key))
-                        .then(|| partition::partition_of(bucket_id, key))
+                    (clients.stream_subscribers.is_watched(key)
+                        || clients.waiters.contains_key(key))
+                    .then(|| partition::partition_of(bucket_id, key))
                 };
                 if let Some(page) = page {
                     self.tracker
@@ -182,7 +185,7 @@ impl Driver {
                     ),
                     now_ms,
                 );
-                if is_new_version && clients.audience.is_watched(&key.0) {
+                if is_new_version && clients.stream_subscribers.is_watched(&key.0) {
                     let change = KeyChange::new(key.0.to_vec(), stored_object.as_deref());
                     clients.publish(&key.0, change, now_ms);
                     self.watches.event_count.fetch_add(1, Ordering::Relaxed);

@@ -22,7 +22,7 @@ impl Watches {
         };
 
         let mut clients = watched_bucket.clients.lock();
-        if clients.audience.is_watched(key) {
+        if clients.stream_subscribers.is_watched(key) {
             clients.publish(key, build_change(), MonotonicTime::now().as_millis());
             self.event_count.fetch_add(1, Ordering::Relaxed);
         }
@@ -37,7 +37,7 @@ impl Watches {
         watched_bucket
             .clients
             .lock()
-            .audience
+            .stream_subscribers
             .reset(|signal| signal.send_replace(()));
         self.reset_count.fetch_add(1, Ordering::Relaxed);
     }

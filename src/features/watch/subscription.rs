@@ -113,7 +113,8 @@ impl Watches {
 
 impl Subscription {
     fn attach_to_bucket(&mut self, bucket_id: BucketId) -> Result<(), NodeError> {
-        let add_client = |clients: &mut Clients| clients.audience.join(&self.prefix).subscribe();
+        let add_client =
+            |clients: &mut Clients| clients.stream_subscribers.join(&self.prefix).subscribe();
         self.attachment = Some(self.watches.add_client(
             bucket_id,
             self.quota.as_ref(),
@@ -143,7 +144,7 @@ impl Subscription {
         let (sequence_number, event) = match watched_bucket
             .clients
             .lock()
-            .audience
+            .stream_subscribers
             .next(&self.prefix, self.last_event_number)?
         {
             NextEvent::Reset(sequence_number) => (sequence_number, Event::Reset),
@@ -200,7 +201,7 @@ impl Drop for Subscription {
             watched_bucket
                 .clients
                 .lock()
-                .audience
+                .stream_subscribers
                 .leave(&self.prefix, MonotonicTime::now().as_millis());
         }
     }

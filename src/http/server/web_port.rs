@@ -152,7 +152,7 @@ impl WebPort {
         mut inherited_listeners: Vec<std::net::TcpListener>,
     ) -> Result<Vec<WebListener>, WebPortError> {
         let to_port_error = |source| WebPortError { port, source };
-        let mut bound = Vec::new();
+        let mut bound_listeners = Vec::new();
         let mut sockets = Vec::new();
         for (console_address, tls) in &self.console_addresses {
             let mut address = *console_address;
@@ -161,7 +161,7 @@ impl WebPort {
             let socket =
                 inherit_or_bind(address, &mut inherited_listeners).map_err(to_port_error)?;
             let address = socket.local_addr().map_err(to_port_error)?;
-            bound.push(WebListener {
+            bound_listeners.push(WebListener {
                 listen: Listen {
                     address,
                     tls: tls.is_some(),
@@ -184,7 +184,7 @@ impl WebPort {
 
         tracing::info!(port, "serving the app's pages");
         *self.sockets.lock() = sockets;
-        Ok(bound)
+        Ok(bound_listeners)
     }
 
     async fn close(&mut self) {

@@ -272,12 +272,12 @@ pub fn return_url(
     // reach them and `RETURN_PATH` would fail. In that case, link directly to the page, which
     // starts its own sign-in.
     let settings = node.configuration.current();
-    let needs_sign_in = match settings.web.host() {
+    let needs_separate_sign_in = match settings.web.host() {
         Some(host) => host::url_safe_host(headers, uri)
             .is_some_and(|request_host| !without_port(request_host).eq_ignore_ascii_case(host)),
         None => pages_url.starts_with("https:") && !peer::uses_https(peer, headers),
     };
-    if needs_sign_in {
+    if needs_separate_sign_in {
         return Ok(format!("{pages_url}{return_path}"));
     }
     Ok(format!(

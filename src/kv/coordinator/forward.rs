@@ -133,7 +133,7 @@ fn input_for_failure(failure: &ForwardFailure) -> forward::Input {
 
 /// An owner's immediate response. The result of the write arrives later, in a separate message.
 enum OwnerResponse {
-    Input(forward::Input),
+    ForStateMachine(forward::Input),
     /// The owner refused because its view is newer. The number is that view's index.
     StaleView(u64),
 }
@@ -188,7 +188,7 @@ impl ForwardAttempt<'_> {
                 },
                 Some((owner, response)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     let input = match response {
-                        OwnerResponse::Input(input) => input,
+                        OwnerResponse::ForStateMachine(input) => input,
                         OwnerResponse::StaleView(view_index) => {
                             self.newest_view_index = self.newest_view_index.max(view_index);
                             forward::Input::Declined
@@ -238,15 +238,19 @@ impl ForwardAttempt<'_> {
                 Ok(ResponseFrame {
                     response: Response::Received,
                     ..
-                }) => OwnerResponse::Input(forward::Input::Received),
+                }) => OwnerResponse::ForStateMachine(forward::Input::Received),
                 Ok(ResponseFrame {
                     response: Response::Refused(RefusalReason::StaleEpoch),
                     view_index,
                     ..
                 }) => OwnerResponse::StaleView(view_index),
-                Ok(_) => OwnerResponse::Input(forward::Input::Declined),
-                Err(NoResponse::NotSent) => OwnerResponse::Input(forward::Input::Declined),
-                Err(NoResponse::Unanswered) => OwnerResponse::Input(forward::Input::Unreachable),
+                Ok(_) => OwnerResponse::ForStateMachine(forward::Input::Declined),
+                Err(NoResponse::NotSent) => {
+                    OwnerResponse::ForStateMachine(forward::Input::Declined)
+                }
+                Err(NoResponse::Unanswered) => {
+                    OwnerResponse::ForStateMachine(forward::Input::Unreachable)
+                }
             };
             (owner, response)
         }));

@@ -54,7 +54,7 @@ impl Keys {
                 CoordinatedRead::begin(self, key, requirements, deadline, sender)
                     .ok_or(NodeError::BucketGone)?;
             coordinated_read.perform_effects(self);
-            if coordinated_read.has_work() {
+            if coordinated_read.should_continue() {
                 batch::add_to_batch(self, coordinated_read);
             }
 
@@ -141,7 +141,8 @@ impl Keys {
 
 #[derive(Debug, PartialEq)]
 enum OwnerResponse {
-    Input(NodeId, read::Input),
+    /// A response that is passed to the read's state machine unchanged.
+    ForStateMachine(NodeId, read::Input),
     /// The read must restart, because the owner has a newer epoch or has purged tombstones since
     /// the read began. The number is the owner's view index.
     Stale(NodeId, u64),
@@ -265,7 +266,7 @@ impl CoordinatedRead {
     /// Whether the read must keep running. A read stops if its client disconnects before getting
     /// the result. Otherwise abandoned reads could pile up, because the limit on concurrent
     /// requests does not count them.
-    fn has_work(&self) -> bool {
+    fn should_continue(&self) -> bool {
         !self.state_machine.is_done()
             && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)
     }
@@ -276,7 +277,7 @@ impl CoordinatedRead {
 
     fn handle(&mut self, kv: &Keys, response: OwnerResponse, now: MonotonicTime) {
         match response {
-            OwnerResponse::Input(owner, input) => {
+            OwnerResponse::ForStateMachine(owner, input) => {
                 if self.is_sampling_latency && input != read::Input::Refused {
                     kv.0.read_sampler.lock().record_fast_response(owner);
                 }
@@ -394,7 +395,7 @@ impl CoordinatedRead {
             if current_view.assignment(partition).epoch != epoch {
                 return OwnerResponse::Stale(local_node, current_view.index);
             }
-            OwnerResponse::Input(
+            OwnerResponse::ForStateMachine(
                 local_node,
                 if is_durable {
                     read::Input::WriteBackStored { round }
@@ -422,7 +423,7 @@ impl CoordinatedRead {
         let kv = kv.clone();
         self.in_flight.push(Box::pin(async move {
             let Ok(frame) = response.await else {
-                return OwnerResponse::Input(to, read::Input::Refused);
+                return OwnerResponse::ForStateMachine(to, read::Input::Refused);
             };
 
             let input = match frame.response {
@@ -473,7 +474,7 @@ impl CoordinatedRead {
                 | Response::Increment(_)
                 | Response::Task(_) => read::Input::Refused,
             };
-            OwnerResponse::Input(to, input)
+            OwnerResponse::ForStateMachine(to, input)
         }));
     }
 }

@@ -293,6 +293,7 @@ pub(super) enum WriteStep {
     },
     /// Wait for this node's journal.
     Sync {
+        /// The journal commit to wait for.
         pending: Option<PendingCommit>,
         round: u32,
         /// Rises each time a change of sinks makes the write recreate its change log entry. Only

@@ -74,7 +74,7 @@ pub struct Walk {
     snapshot: Option<Arc<Snapshot>>,
     /// Whether every row of a strong bucket is reread through a Paxos proposal. The proposal
     /// completes or aborts any write that is still in progress.
-    settles_every_row: bool,
+    resolves_pending_writes: bool,
 }
 
 /// One attempt of a walk. It uses one view and a fixed set of owners.
@@ -98,8 +98,8 @@ enum RowsResponse {
     Rows(Vec<KeyedObject>, bool),
     /// The owner cannot list these partitions. The error is `Some` only if the owner is this node.
     Unreadable(Partitions, Option<NodeError>),
-    /// The owner has a newer layout. The number is the Raft log index of the owner's view, or 0 if
-    /// the owner is this node.
+    /// The attempt's layout is outdated. The number is the Raft log index to wait for: that of the
+    /// remote owner's view, or 0 if this node's own view changed during the scan.
     StaleView(u64),
 }
 
@@ -144,7 +144,7 @@ impl Walk {
             local_error: None,
             permit,
             snapshot: None,
-            settles_every_row: false,
+            resolves_pending_writes: false,
         }
     }
 
@@ -161,9 +161,9 @@ impl Walk {
     /// [`Strong::read_settled`](crate::strong::Strong::read_settled), so that no write in progress
     /// can take effect after its row was returned.
     #[must_use]
-    pub(crate) fn settling_every_row(self) -> Self {
+    pub(crate) fn with_pending_writes_resolved(self) -> Self {
         Self {
-            settles_every_row: true,
+            resolves_pending_writes: true,
             ..self
         }
     }
@@ -293,14 +293,14 @@ impl Walk {
         let mut entries = Vec::new();
         while let RowsStep::Row(mut entry) = attempt.merger.step() {
             // While a partition moves, a value is chosen only if majorities of both the old and the
-            // new owners accept it. A list reads only one of these two sets, so it cannot confirm
+            // new owners accept it. A walk reads only one of these two sets, so it cannot confirm
             // the value.
             entry.is_unconfirmed |= attempt
                 .view
                 .assignment(entry.key.partition())
                 .next
                 .is_some();
-            entry.is_unconfirmed |= self.settles_every_row;
+            entry.is_unconfirmed |= self.resolves_pending_writes;
             entries.push(*entry);
         }
 
@@ -325,7 +325,7 @@ impl Walk {
 
     async fn reread_value(&self, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
         let strong = self.kv.strong();
-        if self.settles_every_row {
+        if self.resolves_pending_writes {
             strong.read_settled(key).await
         } else {
             strong.read(key).await
@@ -600,10 +600,14 @@ impl Walk {
     /// Builds the error for a missing quorum. If the quorum is a single owner and the local scan
     /// failed, returns the scan's error, which names the actual cause.
     fn no_quorum_error(&mut self, too_few_owners: TooFewOwners) -> NodeError {
-        let (answered, need) = (too_few_owners.available_count, too_few_owners.needed_count);
+        let (available_count, needed_count) =
+            (too_few_owners.available_count, too_few_owners.needed_count);
         match self.local_error.take() {
-            Some(error) if answered == 0 && need == 1 => error,
-            Some(_) | None => NodeError::TooFewOwners { answered, need },
+            Some(error) if available_count == 0 && needed_count == 1 => error,
+            Some(_) | None => NodeError::TooFewOwners {
+                answered: available_count,
+                need: needed_count,
+            },
         }
     }
 }
@@ -620,7 +624,7 @@ fn truncate_start(range: &mut ListRange) {
 }
 
 /// Groups the owners in order of preference: this node, responsive nodes, unresponsive nodes. The
-/// responsive ones are rotated at random to spread the load of lists.
+/// responsive ones are rotated at random to spread list requests across them.
 pub fn owners_by_preference(kv: &Keys, read_quorums: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
     let owners: BTreeSet<NodeId> = read_quorums
         .iter()

@@ -38,7 +38,7 @@ const REQUEST_KEYS_MAX: usize = 512;
 
 /// How far a node has listed its changes. The variants are in the order of progress.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Listed {
+enum ListingProgress {
     Nothing,
     Until(IndexKey),
     All,
@@ -63,25 +63,25 @@ struct FailedNodes(Vec<NodeId>);
 pub struct Increment {
     kv: Keys,
     snapshot: Arc<Snapshot>,
-    since: Cursor,
+    previous_cursor: Cursor,
     /// The cursor for the next increment. It has a position for each node that has sent a page.
-    next: Cursor,
+    next_cursor: Cursor,
     /// The nodes that have not failed, and how far each has listed its changes.
-    nodes: BTreeMap<NodeId, Listed>,
+    nodes: BTreeMap<NodeId, ListingProgress>,
     pending: BTreeMap<IndexKey, PendingKey>,
 }
 
 impl Increment {
-    pub fn new(kv: &Keys, snapshot: &Arc<Snapshot>, since: Cursor) -> Self {
+    pub fn new(kv: &Keys, snapshot: &Arc<Snapshot>, previous_cursor: Cursor) -> Self {
         Self {
             kv: kv.clone(),
             snapshot: Arc::clone(snapshot),
-            since,
-            next: Cursor::new(),
+            previous_cursor,
+            next_cursor: Cursor::new(),
             nodes: snapshot
                 .nodes
                 .iter()
-                .map(|node| (*node, Listed::Nothing))
+                .map(|node| (*node, ListingProgress::Nothing))
                 .collect(),
             pending: BTreeMap::new(),
         }
@@ -96,7 +96,7 @@ impl Increment {
         loop {
             match self.try_next_batch(&is_wanted).await {
                 Ok(batch) => return Ok(batch),
-                Err(failed_nodes) => self.leave_out(failed_nodes)?,
+                Err(failed_nodes) => self.exclude_nodes(failed_nodes)?,
             }
         }
     }
@@ -113,7 +113,7 @@ impl Increment {
             let copies = self.fetch_copies(requests.collect(), true).await;
             match copies.and_then(|copies| self.merge_all(copies)) {
                 Ok(objects) => return Ok(objects),
-                Err(failed_nodes) => self.leave_out(failed_nodes)?,
+                Err(failed_nodes) => self.exclude_nodes(failed_nodes)?,
             }
         }
     }
@@ -121,19 +121,24 @@ impl Increment {
     /// Returns the cursor for the next increment. Call it after the last batch.
     pub fn into_cursor(mut self) -> Cursor {
         assert!(
-            self.pending.is_empty() && self.nodes.values().all(|listed| *listed == Listed::All),
+            self.pending.is_empty()
+                && self
+                    .nodes
+                    .values()
+                    .all(|listed| *listed == ListingProgress::All),
             "the cursor passes only keys that were returned"
         );
 
         let state = &self.snapshot.view.state;
-        self.since.retain(|node, _| state.member(*node).is_some());
-        self.since.append(&mut self.next);
-        self.since
+        self.previous_cursor
+            .retain(|node, _| state.member(*node).is_some());
+        self.previous_cursor.append(&mut self.next_cursor);
+        self.previous_cursor
     }
 
-    fn leave_out(&mut self, FailedNodes(failed): FailedNodes) -> Result<(), NodeError> {
+    fn exclude_nodes(&mut self, FailedNodes(failed): FailedNodes) -> Result<(), NodeError> {
         self.nodes.retain(|node, _| !failed.contains(node));
-        self.next.retain(|node, _| !failed.contains(node));
+        self.next_cursor.retain(|node, _| !failed.contains(node));
         for pending_key in self.pending.values_mut() {
             pending_key
                 .replicas
@@ -150,11 +155,16 @@ impl Increment {
         &mut self,
         is_wanted: &impl Fn(BucketId) -> bool,
     ) -> Result<Option<Vec<(IndexKey, Object)>>, FailedNodes> {
-        let frontier = self.nodes.values().min().cloned().unwrap_or(Listed::All);
+        let frontier = self
+            .nodes
+            .values()
+            .min()
+            .cloned()
+            .unwrap_or(ListingProgress::All);
         let is_listed_by_all = |key: &&IndexKey| match &frontier {
-            Listed::Nothing => false,
-            Listed::Until(last_key) => *key <= last_key,
-            Listed::All => true,
+            ListingProgress::Nothing => false,
+            ListingProgress::Until(last_key) => *key <= last_key,
+            ListingProgress::All => true,
         };
         let keys = self.pending.keys().take_while(is_listed_by_all);
         let key_count = keys.take(BATCH_KEYS_MAX).count();
@@ -162,7 +172,7 @@ impl Increment {
         if key_count > 0 {
             self.probe_unlisted_copies(key_count).await?;
             self.take_batch(is_wanted, key_count).await.map(Some)
-        } else if frontier == Listed::All {
+        } else if frontier == ListingProgress::All {
             Ok(None)
         } else {
             self.fetch_pages(&frontier).await.map(|()| Some(Vec::new()))
@@ -170,12 +180,14 @@ impl Increment {
     }
 
     /// Fetches the next page of changes from the nodes that are furthest behind, at `frontier`.
-    async fn fetch_pages(&mut self, frontier: &Listed) -> Result<(), FailedNodes> {
+    async fn fetch_pages(&mut self, frontier: &ListingProgress) -> Result<(), FailedNodes> {
         let this = &*self;
         let fetch = |node: NodeId| async move {
             let request = match frontier {
-                Listed::Nothing => IncrementRequest::FirstPage(this.since.get(&node).copied()),
-                Listed::Until(_) | Listed::All => IncrementRequest::NextPage,
+                ListingProgress::Nothing => {
+                    IncrementRequest::FirstPage(this.previous_cursor.get(&node).copied())
+                }
+                ListingProgress::Until(_) | ListingProgress::All => IncrementRequest::NextPage,
             };
             (node, this.request(node, request).await)
         };
@@ -185,11 +197,11 @@ impl Increment {
         // A node sends each page only once, so every node whose page is lost must be left out.
         let mut failed_nodes = Vec::new();
         for (node, response) in responses {
-            let stored = match response {
+            let add_result = match response {
                 Some(IncrementResponse::Page(page)) => self.add_page(node, page),
                 Some(IncrementResponse::Copies(_)) | None => None,
             };
-            if stored.is_none() {
+            if add_result.is_none() {
                 failed_nodes.push(node);
             }
         }
@@ -202,7 +214,7 @@ impl Increment {
 
     /// Returns `None` if the page is invalid.
     fn add_page(&mut self, node: NodeId, page: ChangePage) -> Option<()> {
-        self.next.entry(node).or_insert(page.position);
+        self.next_cursor.entry(node).or_insert(page.position);
 
         for change in page.changes {
             let key = change.key.to_index_key()?;
@@ -219,8 +231,8 @@ impl Increment {
         }
 
         let listed = match page.listed_until {
-            Some(key) => Listed::Until(key.to_index_key()?),
-            None => Listed::All,
+            Some(key) => ListingProgress::Until(key.to_index_key()?),
+            None => ListingProgress::All,
         };
         self.nodes.insert(node, listed);
         Some(())
@@ -286,8 +298,8 @@ impl Increment {
             let changed_key = ChangedKey(&pending_key.replicas);
             let needs_objects = changed_key.copies_to_merge().nth(1).is_some()
                 || (is_wanted(key.bucket())
-                    && changed_key.copies_to_merge().any(|only| {
-                        changed_key.must_be_saved(only.fingerprint, self.do_quorums_overlap(key))
+                    && changed_key.copies_to_merge().any(|replica| {
+                        changed_key.must_be_saved(replica.fingerprint, self.do_quorums_overlap(key))
                     }));
             if needs_objects {
                 batch_bytes += pending_key.object_bytes;
@@ -312,20 +324,20 @@ impl Increment {
             };
             let changed_key = ChangedKey(&pending_key.replicas);
             let object = objects.remove(&key);
-            let merged = match &object {
+            let merged_fingerprint = match &object {
                 Some(object) => Some(object.fingerprint()),
                 None => changed_key
                     .copies_to_merge()
                     .next()
-                    .map(|only| only.fingerprint),
+                    .map(|replica| replica.fingerprint),
             };
 
             if let Some(stable_count) = self.stable_count(&key) {
-                changed_key.hold_back(&mut self.next, merged, stable_count);
+                changed_key.rewind_cursor(&mut self.next_cursor, merged_fingerprint, stable_count);
             }
-            if let Some((object, merged)) = object.zip(merged)
+            if let Some((object, merged_fingerprint)) = object.zip(merged_fingerprint)
                 && is_wanted(key.bucket())
-                && changed_key.must_be_saved(merged, self.do_quorums_overlap(&key))
+                && changed_key.must_be_saved(merged_fingerprint, self.do_quorums_overlap(&key))
             {
                 batch.push((key, object));
             }
@@ -349,7 +361,7 @@ impl Increment {
     }
 
     /// How many readers must hold a version of the key before the cursor may advance past it (see
-    /// [`ChangedKey::hold_back`]). `None` if the key's bucket is unknown.
+    /// [`ChangedKey::rewind_cursor`]). `None` if the key's bucket is unknown.
     fn stable_count(&self, key: &IndexKey) -> Option<usize> {
         let view = &self.snapshot.view;
         let replication = view.bucket_info(key.bucket())?.replication;

@@ -68,7 +68,9 @@ impl LocalSnapshot {
                 let listing = self.listing.lock().take();
                 self.next_page(listing.ok_or(NodeError::Busy)?)
             }
-            IncrementRequest::Copies { keys, with_objects } => self.copies(&keys, with_objects),
+            IncrementRequest::Copies { keys, with_objects } => {
+                self.read_copies(&keys, with_objects)
+            }
         }
     }
 
@@ -105,7 +107,11 @@ impl LocalSnapshot {
         Ok(IncrementResponse::Page(page))
     }
 
-    fn copies(&self, keys: &[WireKey], with_objects: bool) -> Result<IncrementResponse, NodeError> {
+    fn read_copies(
+        &self,
+        keys: &[WireKey],
+        with_objects: bool,
+    ) -> Result<IncrementResponse, NodeError> {
         let started_at = time::mono();
         let mut copies = Vec::new();
         let mut response_bytes = 0;

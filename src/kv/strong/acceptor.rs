@@ -30,7 +30,7 @@ pub(super) struct Acceptor {
 struct PendingVote {
     partition: PartitionId,
     epoch: u64,
-    pending: Option<PendingCommit>,
+    pending_commit: Option<PendingCommit>,
     response: StrongResponse,
 }
 
@@ -96,8 +96,11 @@ impl Acceptor {
         // Await the newest journal record first. Once it is durable, so are the earlier records,
         // and the task wakes only once.
         for vote in votes.iter_mut().rev() {
-            if let Some(pending) = vote.as_mut().ok().and_then(|vote| vote.pending.take())
-                && pending.wait_durable().await.is_err()
+            if let Some(pending_commit) = vote
+                .as_mut()
+                .ok()
+                .and_then(|vote| vote.pending_commit.take())
+                && pending_commit.wait_durable().await.is_err()
             {
                 *vote = Err(StrongResponse::Failed);
             }
@@ -194,10 +197,10 @@ impl Acceptor {
         };
 
         match vote_result {
-            Ok((pending, response)) => Ok(PendingVote {
+            Ok((pending_commit, response)) => Ok(PendingVote {
                 partition,
                 epoch,
-                pending,
+                pending_commit,
                 response,
             }),
             Err(StoreError::BelowPurgeFloor) => Err(StrongResponse::Outdated {

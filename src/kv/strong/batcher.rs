@@ -30,6 +30,7 @@ const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// One Paxos request about a key, addressed to several of the key's owners.
 pub(super) struct VoteRequest {
     pub(super) recipients: Owners,
+    /// The Paxos request that is sent to each recipient.
     pub(super) body: StrongRequest,
     /// The request's ballot, which is copied into each [`VoteReply`].
     pub(super) ballot: Ballot,
@@ -151,12 +152,17 @@ async fn send_batch(
     let mut in_flight = FuturesUnordered::new();
     for (owner, owner_messages) in messages {
         for (_, request_indexes) in owner_messages {
-            let bodies = request_indexes
+            let paxos_requests = request_indexes
                 .iter()
                 .filter_map(|index| requests.get(*index))
                 .map(|request| request.body.clone())
                 .collect();
-            in_flight.push(send_message(acceptor, owner, request_indexes, bodies));
+            in_flight.push(send_message(
+                acceptor,
+                owner,
+                request_indexes,
+                paxos_requests,
+            ));
         }
     }
 
@@ -224,7 +230,7 @@ fn send_message(
     acceptor: &Arc<Acceptor>,
     owner: NodeId,
     request_indexes: Vec<usize>,
-    bodies: Vec<StrongRequest>,
+    paxos_requests: Vec<StrongRequest>,
 ) -> BoxedFuture<OwnerResponse> {
     let cluster = &acceptor.cluster;
     let view_index = acceptor.control.view().index;
@@ -234,7 +240,7 @@ fn send_message(
             OwnerResponse {
                 from: owner,
                 request_indexes,
-                responses: acceptor.handle_requests(bodies).await,
+                responses: acceptor.handle_requests(paxos_requests).await,
                 view_index,
                 monotonic_ms: None,
             }
@@ -243,16 +249,16 @@ fn send_message(
 
     let frame = RequestFrame {
         view_index,
-        ..cluster.request_frame(Request::Paxos(bodies), REPLICA_RESPONSE_TIMEOUT)
+        ..cluster.request_frame(Request::Paxos(paxos_requests), REPLICA_RESPONSE_TIMEOUT)
     };
-    let response = cluster.send_request(
+    let response_future = cluster.send_request(
         owner,
         Lane::Foreground,
         frame.encode(),
         REPLICA_RESPONSE_TIMEOUT,
     );
     Box::pin(async move {
-        match response.await {
+        match response_future.await {
             Ok(ResponseFrame {
                 response: Response::Paxos(responses),
                 view_index,

@@ -1,6 +1,8 @@
 //! Caches the Paxos [`Promise`] of each strong (linearizable) key that this node has recently
 //! written. The promise lets the key's next proposal skip the prepare round. If the promise was
 //! evicted, that proposal needs both the prepare and the accept round.
+//!
+//! An *owner* is a replica of the key, and acts as a Paxos acceptor.
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -22,7 +24,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 200;
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
     /// An encoded copy of the key's Paxos state, and the copy's expiry time. `None` if this node is
-    /// a replica of the key. Its store then has fresher state, which includes other nodes'
+    /// a replica of the key, because the local store then has fresher state, including other nodes'
     /// proposals.
     pub(super) cell: Option<(Vec<u8>, MonotonicTime)>,
 }
@@ -42,13 +44,14 @@ struct EntryWeighter;
 
 impl Weighter<IndexKey, PromiseEntry> for EntryWeighter {
     fn weight(&self, key: &IndexKey, entry: &PromiseEntry) -> u64 {
-        let cell_bytes = match entry {
-            PromiseEntry::Available(cached) => {
-                cached.cell.as_ref().map_or(0, |(cell, _)| cell.capacity())
-            }
+        let state_bytes = match entry {
+            PromiseEntry::Available(cached) => cached
+                .cell
+                .as_ref()
+                .map_or(0, |(state, _)| state.capacity()),
             PromiseEntry::Taken | PromiseEntry::Revoked => 0,
         };
-        (ENTRY_OVERHEAD_BYTES + key.as_bytes().len() + cell_bytes) as u64
+        (ENTRY_OVERHEAD_BYTES + key.as_bytes().len() + state_bytes) as u64
     }
 }
 
@@ -83,8 +86,8 @@ impl PromiseCache {
     }
 
     /// Forces a prepare round, and so a higher ballot, for the key's next proposal. Call this when
-    /// an owner has promised a higher ballot than the cached one. Otherwise this node's writes
-    /// would keep succeeding on the other owners, and that owner would reject them all.
+    /// an acceptor has promised a higher ballot than the cached one. Otherwise this node's writes
+    /// would keep succeeding on the other acceptors, while that one rejects them all.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, PromiseEntry::Revoked);
     }
@@ -101,8 +104,8 @@ impl PromiseCache {
         self.cache.lock().remove(key);
     }
 
-    /// Records whether an owner voted on at least one Paxos request in a batched message. If it did
-    /// not, the owner counts as failing.
+    /// Records whether an owner voted on (accepted or rejected) any request in a batch of Paxos
+    /// requests. An owner that voted on none is marked as failing.
     pub(super) fn record_owner_response(&self, owner: NodeId, has_voted: bool) {
         let mut failing_owners = self.failing_owners.lock();
         failing_owners.retain(|other| *other != owner);

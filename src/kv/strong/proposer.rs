@@ -383,7 +383,7 @@ impl KeyQueue {
         let local_cell = store.read_newest(&self.key).ok().flatten();
         let (promised_ballot, accepted_ballot) = cell::ballots(local_cell.as_deref());
         let actor = store.actor();
-        let expiry_clock = mint::op_expiry_clock();
+        let expiry_clock = mint::current_dedup_clock();
 
         let params = ProposalParams {
             last_chosen_cell: self.take_promised_cell(
@@ -484,11 +484,11 @@ impl KeyQueue {
             return None;
         }
 
-        let is_owner = owners.contains(&self.strong.cluster.identity.node);
+        let is_local_node_owner = owners.contains(&self.strong.cluster.identity.node);
         // A non-owner has no replica, so it caches a copy of the key's Paxos state (cell). The copy
         // must expire before the owners' deduplication records do. If a proposal built on a stale
         // copy is rejected, its retry needs those records to rule out that it took effect.
-        let cell = (!is_owner).then(|| {
+        let cell = (!is_local_node_owner).then(|| {
             (
                 proposal.encode(&self.key),
                 MonotonicTime::now() + OPERATION_BUDGET,

@@ -443,7 +443,7 @@ impl UnidentifiedCaller {
             // The caller may be a member that the local member list does not show yet. Admit it on
             // the control lane, because updates to that list arrive on this lane.
             None if lane == Lane::Control && shared.inbox.may_use_control_lane(node) => {
-                match shared.add_non_member(node) {
+                match shared.get_or_add_non_member(node) {
                     Some(peer) => admit(peer),
                     None => Err((
                         TransportEvent::NotAdmitted,

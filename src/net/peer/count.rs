@@ -41,16 +41,17 @@ pub enum TransportEvent {
     /// Join requests that got a response.
     JoinRequestServed,
     /// Join requests and crash reports refused because too many were being served.
-    JoinOrReportBusy,
+    JoinOrCrashReportOverLimit,
     /// Requests refused because too many were running.
-    RequestBusy,
+    RequestOverLimit,
     HandlerFailed,
     /// Responses that arrived after the caller had stopped waiting.
     ResponseLate,
     CallTimedOut,
     /// Gossip frames dropped to make room for newer ones.
     GossipDropped,
-    QueueFull,
+    /// Messages and requests not sent because too many were already waiting for the peer.
+    SendQueueFull,
     /// Outgoing connections established.
     Connected,
     /// Connections in either direction that were silent for too long.
@@ -78,13 +79,13 @@ impl TransportEvent {
         (Self::FrameCorrupt, "frame_spoilt"),
         (Self::FrameUnexpected, "frame_unexpected"),
         (Self::JoinRequestServed, "guest_answered"),
-        (Self::JoinOrReportBusy, "guest_busy"),
-        (Self::RequestBusy, "question_busy"),
+        (Self::JoinOrCrashReportOverLimit, "guest_busy"),
+        (Self::RequestOverLimit, "question_busy"),
         (Self::HandlerFailed, "handler_failed"),
         (Self::ResponseLate, "answer_late"),
         (Self::CallTimedOut, "call_timed_out"),
         (Self::GossipDropped, "gossip_dropped"),
-        (Self::QueueFull, "queue_full"),
+        (Self::SendQueueFull, "queue_full"),
         (Self::Connected, "connected"),
         (Self::IdleTimedOut, "fell_silent"),
     ];

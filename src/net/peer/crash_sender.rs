@@ -59,7 +59,9 @@ impl CrashReportReceiver {
     /// responds with `Busy` without reading the request.
     pub(super) async fn serve(mut self, shared: &Arc<Shared>, handshake_slot: HandshakeSlot) {
         let Ok(report_permit) = shared.crash_report_permits.try_acquire() else {
-            shared.counters.add(TransportEvent::JoinOrReportBusy);
+            shared
+                .counters
+                .add(TransportEvent::JoinOrCrashReportOverLimit);
             let _ignored = self.stream.decline_request(1, NoResponseReason::Busy).await;
             return self.stream.close().await;
         };
@@ -76,9 +78,10 @@ impl CrashReportReceiver {
 
         let node = self.node;
         let request = frame.body;
-        let handler = AssertUnwindSafe(async { shared.inbox.on_crash_report(node, request).await })
-            .catch_unwind();
-        let send_result = match handler.await {
+        let handler_future =
+            AssertUnwindSafe(async { shared.inbox.on_crash_report(node, request).await })
+                .catch_unwind();
+        let send_result = match handler_future.await {
             Ok(response) => {
                 self.stream
                     .send(FrameKind::Response, frame.request_id, &response)

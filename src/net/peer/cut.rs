@@ -18,6 +18,7 @@ pub(super) struct Cuts {
 type CutLanes = [bool; Lane::ALL.len()];
 
 impl Cuts {
+    /// Cuts or restores connections. `None` selects all lanes, or all nodes.
     pub(super) fn set(&mut self, lane: Option<Lane>, node: Option<NodeId>, should_cut: bool) {
         let update_lanes = |lanes: &mut CutLanes| {
             for (is_cut, candidate_lane) in lanes.iter_mut().zip(Lane::ALL) {
@@ -56,7 +57,7 @@ mod tests {
     #[test]
     fn cuts_can_be_set_and_cleared_for_one_or_all_lanes_and_nodes() {
         let mut cuts = Cuts::default();
-        let mut set_and_check = |lane, node: Option<u64>, should_cut, expected: [bool; 4]| {
+        let mut set_and_check = |lane, node: Option<u64>, should_cut, expected_cuts: [bool; 4]| {
             cuts.set(lane, node.map(NodeId), should_cut);
             let is_lane_cut = |lane, node| cuts.is_cut(lane, NodeId(node));
             let actual = [
@@ -65,7 +66,7 @@ mod tests {
                 is_lane_cut(Lane::Bulk, 2),
                 is_lane_cut(Lane::Bulk, 3),
             ];
-            assert_eq!(actual, expected, "{lane:?} {node:?} {should_cut}");
+            assert_eq!(actual, expected_cuts, "{lane:?} {node:?} {should_cut}");
         };
         set_and_check(Some(Lane::Gossip), None, true, [true, true, false, false]);
         set_and_check(None, Some(3), true, [true, true, false, true]);

@@ -27,12 +27,15 @@ pub const GUEST_BODY_BYTES_MAX: usize = UNAUTHENTICATED_FRAME_BYTES_MAX - 32;
 
 pub(super) struct GuestConnection {
     stream: IncomingStream,
-    from: SocketAddr,
+    guest_address: SocketAddr,
 }
 
 impl GuestConnection {
-    pub(super) fn new(stream: IncomingStream, from: SocketAddr) -> Self {
-        Self { stream, from }
+    pub(super) fn new(stream: IncomingStream, guest_address: SocketAddr) -> Self {
+        Self {
+            stream,
+            guest_address,
+        }
     }
 
     /// Receives the single request and responds to it.
@@ -44,7 +47,9 @@ impl GuestConnection {
         };
 
         let Ok(join_permit) = shared.join_permits.try_acquire() else {
-            shared.counters.add(TransportEvent::JoinOrReportBusy);
+            shared
+                .counters
+                .add(TransportEvent::JoinOrCrashReportOverLimit);
             let _ignored = self
                 .stream
                 .decline_request(frame.request_id, NoResponseReason::Busy)
@@ -53,10 +58,11 @@ impl GuestConnection {
         };
         handshake_slot.release();
 
-        let from = self.from;
+        let guest_address = self.guest_address;
         let request = frame.body;
-        let handler = AssertUnwindSafe(async { shared.inbox.on_join_request(from, request).await })
-            .catch_unwind();
+        let handler =
+            AssertUnwindSafe(async { shared.inbox.on_join_request(guest_address, request).await })
+                .catch_unwind();
         let send_result = match handler.await {
             Ok(response) if response.len() <= GUEST_BODY_BYTES_MAX => {
                 shared.counters.add(TransportEvent::JoinRequestServed);
@@ -86,7 +92,7 @@ impl GuestConnection {
 pub enum GuestError {
     /// The exchange failed, or the server is not a node of the expected cluster.
     #[error("{address}: {reason}")]
-    Unreachable { address: String, reason: String },
+    ExchangeFailed { address: String, reason: String },
     #[error("{address} refuses: {reason}")]
     Refused { address: String, reason: String },
     /// The node is serving too many guests, and has not started the request.
@@ -106,7 +112,7 @@ pub async fn send_join_request(
     timeout: Duration,
 ) -> Result<Vec<u8>, GuestError> {
     let exchange = send_request(address, authority_sha256, body);
-    let timeout_error = |_elapsed| GuestError::Unreachable {
+    let timeout_error = |_elapsed| GuestError::ExchangeFailed {
         address: address.to_owned(),
         reason: "no answer in time".to_owned(),
     };
@@ -122,7 +128,7 @@ pub async fn identify_node(
     authority_sha256: [u8; 32],
     timeout: Duration,
 ) -> Result<NodeId, GuestError> {
-    let unreachable_error = |reason: &str| GuestError::Unreachable {
+    let exchange_error = |reason: &str| GuestError::ExchangeFailed {
         address: address.to_owned(),
         reason: reason.to_owned(),
     };
@@ -138,12 +144,12 @@ pub async fn identify_node(
         }
         stream.close().await;
 
-        node.ok_or_else(|| unreachable_error("its certificate names no node"))
+        node.ok_or_else(|| exchange_error("its certificate names no node"))
     };
 
     tokio::time::timeout(timeout, exchange)
         .await
-        .map_err(|_elapsed| unreachable_error("no answer in time"))?
+        .map_err(|_elapsed| exchange_error("no answer in time"))?
 }
 
 async fn send_request(
@@ -152,7 +158,7 @@ async fn send_request(
     body: &[u8],
 ) -> Result<Vec<u8>, GuestError> {
     let address = || host_port.to_owned();
-    let unreachable_error = |reason: String| GuestError::Unreachable {
+    let exchange_error = |reason: String| GuestError::ExchangeFailed {
         address: address(),
         reason,
     };
@@ -161,7 +167,7 @@ async fn send_request(
     let (kind, response) = stream
         .request_once(Purpose::Join, body)
         .await
-        .map_err(|disconnect| unreachable_error(disconnect.to_string()))?;
+        .map_err(|disconnect| exchange_error(disconnect.to_string()))?;
     stream.close().await;
 
     match (kind, NoResponseReason::decode(&response)) {
@@ -171,7 +177,7 @@ async fn send_request(
         }
         (FrameKind::Refusal, _) => {
             let refusal =
-                Refusal::decode(&response).map_err(|error| unreachable_error(error.to_string()))?;
+                Refusal::decode(&response).map_err(|error| exchange_error(error.to_string()))?;
             Err(GuestError::Refused {
                 address: address(),
                 reason: refusal.text,
@@ -187,31 +193,31 @@ async fn connect(
     host_port: &str,
     authority_sha256: [u8; 32],
 ) -> Result<TlsStream<TcpStream>, GuestError> {
-    let unreachable_error = |reason: String| GuestError::Unreachable {
+    let exchange_error = |reason: String| GuestError::ExchangeFailed {
         address: host_port.to_owned(),
         reason,
     };
 
     let (host, port) = resolve::split_port(host_port)
-        .ok_or_else(|| unreachable_error("is not written as host:port".to_owned()))?;
+        .ok_or_else(|| exchange_error("is not written as host:port".to_owned()))?;
     let addresses = resolve::resolve(host, port)
         .await
-        .map_err(|error| unreachable_error(error.to_string()))?;
+        .map_err(|error| exchange_error(error.to_string()))?;
 
-    let mut last_error = unreachable_error("has no address".to_owned());
+    let mut last_error = exchange_error("has no address".to_owned());
     for address in addresses {
         let tcp = match TcpStream::connect(address).await {
             Ok(tcp) => tcp,
             Err(error) => {
-                last_error = unreachable_error(error.to_string());
+                last_error = exchange_error(error.to_string());
                 continue;
             }
         };
 
-        stream::configure_socket(&tcp).map_err(|error| unreachable_error(error.to_string()))?;
+        stream::configure_socket(&tcp).map_err(|error| exchange_error(error.to_string()))?;
         return tls::dial_as_guest(tcp, authority_sha256)
             .await
-            .map_err(|error| unreachable_error(error.to_string()));
+            .map_err(|error| exchange_error(error.to_string()));
     }
     Err(last_error)
 }

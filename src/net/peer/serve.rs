@@ -64,12 +64,12 @@ impl IncomingLane {
     /// exceed a limit.
     fn try_reserve(&self, body_len: usize) -> bool {
         let previous_request_count = self.running_request_count.fetch_add(1, Ordering::Relaxed);
-        let previous_bytes = self
+        let previous_request_bytes = self
             .running_request_bytes
             .fetch_add(body_len, Ordering::Relaxed);
 
         let is_within_limits = previous_request_count < PEER_REQUESTS_MAX
-            && previous_bytes + body_len <= PEER_REQUEST_BYTES_MAX;
+            && previous_request_bytes + body_len <= PEER_REQUEST_BYTES_MAX;
         if !is_within_limits {
             self.release(body_len);
         }
@@ -363,7 +363,7 @@ fn handle_frame(
                     }
                 }
                 None => {
-                    shared.counters.add(TransportEvent::RequestBusy);
+                    shared.counters.add(TransportEvent::RequestOverLimit);
                     // If this refusal does not fit in the send queue, the caller times out.
                     let _is_queued = connection.send(
                         FrameKind::NoResponse,

@@ -173,7 +173,7 @@ impl<S: AsyncRead> FrameReader<S> {
         &mut self,
         receive_activity: &ReceiveActivity,
     ) -> Result<Frame, Disconnect> {
-        let mut has_read = false;
+        let mut has_read_once = false;
         loop {
             let mut undecoded_bytes = self
                 .read_buffer
@@ -186,10 +186,10 @@ impl<S: AsyncRead> FrameReader<S> {
             }
 
             // A frame that needs more than one read counts as long.
-            if has_read {
+            if has_read_once {
                 receive_activity.record_long_frame();
             }
-            has_read = true;
+            has_read_once = true;
 
             (self.undecoded_start, self.undecoded_end) = (0, 0);
             self.undecoded_end = match self.read_half.read(&mut self.read_buffer).await {

@@ -53,13 +53,13 @@ impl PresentedCertificates {
     /// Whether `state` accepts the presented key as the key of the node named in the peer's
     /// certificate.
     pub fn is_trusted_by(&self, state: &State) -> bool {
-        let Some((Certificate(peer_certificate), vouchers)) = self.0.split_first() else {
+        let Some((Certificate(peer_certificate), admission_chain)) = self.0.split_first() else {
             return false;
         };
         state.is_key_of(
             peer_certificate.node,
             &peer_certificate.public_key,
-            vouchers,
+            admission_chain,
         )
     }
 }

@@ -181,9 +181,12 @@ impl Decoder {
             return Err(FrameError::TooShort);
         }
 
-        let max = PEER_MESSAGE_BYTES_MAX.saturating_sub(self.joined_parts.len());
-        if body_len > max {
-            Err(FrameError::TooLong { length, max })
+        let body_bytes_max = PEER_MESSAGE_BYTES_MAX.saturating_sub(self.joined_parts.len());
+        if body_len > body_bytes_max {
+            Err(FrameError::TooLong {
+                length,
+                max: body_bytes_max,
+            })
         } else {
             Ok(())
         }
@@ -233,7 +236,7 @@ impl Decoder {
             return Err(FrameError::ChecksumMismatch);
         }
 
-        let request_id = if body.kind.has_id() {
+        let request_id = if body.kind.has_request_id() {
             header_fields
                 .last_chunk::<8>()
                 .map_or(0, |request_id| u64::from_le_bytes(*request_id))

@@ -94,7 +94,16 @@ fn every_frame_kind_round_trips() {
         .into_iter()
         .filter(|kind| *kind != FrameKind::Part);
     let kinds_and_ids: Vec<_> = non_part_kinds
-        .map(|kind| (kind, if kind.has_id() { u64::MAX - 1 } else { 0 }))
+        .map(|kind| {
+            (
+                kind,
+                if kind.has_request_id() {
+                    u64::MAX - 1
+                } else {
+                    0
+                },
+            )
+        })
         .collect();
     let mut bytes = Vec::new();
     for &(kind, request_id) in &kinds_and_ids {
@@ -223,10 +232,10 @@ fn a_message_longer_than_one_frame_round_trips() {
                 }],
             "{kind:?}"
         );
-        let first_frame_bytes = first_frame_len(&bytes).unwrap();
-        assert!(first_frame_bytes <= PEER_FRAME_BYTES_MAX + 4);
+        let first_frame_end = first_frame_len(&bytes).unwrap();
+        assert!(first_frame_end <= PEER_FRAME_BYTES_MAX + 4);
         assert_eq!(
-            decode_with(authenticated_decoder(), &bytes[..first_frame_bytes]),
+            decode_with(authenticated_decoder(), &bytes[..first_frame_end]),
             Err(FrameError::Truncated),
             "it goes on"
         );
@@ -404,20 +413,20 @@ fn negotiation_picks_the_highest_common_version_or_reports_the_mismatch() {
     assert!(message.contains("4 to 5"), "{message}");
     assert!(message.contains("6 to 7"), "{message}");
     assert!(versions(4, 5).negotiate(&versions(2, 3)).is_err());
-    let requires_feature = Versions {
+    let demanding_versions = Versions {
         required_features: 3,
         features: 3,
         ..versions(4, 5)
     };
     assert!(
         versions(4, 5)
-            .negotiate(&requires_feature)
+            .negotiate(&demanding_versions)
             .unwrap_err()
             .to_string()
             .contains("0x2 on this node")
     );
     assert!(
-        requires_feature
+        demanding_versions
             .negotiate(&versions(4, 5))
             .unwrap_err()
             .to_string()

@@ -46,9 +46,10 @@ pub(crate) fn open_durability_and_marks_files(
         source,
     })?;
 
-    let (durability_file, backup_path) = DurabilityFile::open(&journal_dir).map_err(io_error)?;
-    if let Some(backup_path) = backup_path {
-        tracing::warn!(kept_as = %backup_path.display(), "what this node remembered of journals was damaged; the others are asked");
+    let (durability_file, quarantine_path) =
+        DurabilityFile::open(&journal_dir).map_err(io_error)?;
+    if let Some(quarantine_path) = quarantine_path {
+        tracing::warn!(kept_as = %quarantine_path.display(), "what this node remembered of journals was damaged; the others are asked");
     }
 
     let is_marks_file_missing =
@@ -68,8 +69,8 @@ pub(crate) fn open_durability_and_marks_files(
     if can_be_refilled_offline(dir, identity) {
         record_loss(&durability_file, loss_reason)?;
         if !is_marks_file_missing {
-            let backup_path = MarksFile::quarantine(&journal_dir)?;
-            tracing::warn!(kept_as = %backup_path.display(), "damaged marks are set aside");
+            let quarantine_path = MarksFile::quarantine(&journal_dir)?;
+            tracing::warn!(kept_as = %quarantine_path.display(), "damaged marks are set aside");
         }
     }
 
@@ -91,7 +92,9 @@ fn can_be_refilled(state: &State, identity: &Identity) -> bool {
         .keys()
         .filter(|node| state.member(**node).is_some())
         .count();
-    identity.is_initialized && member_count > 1 && state.layout.has_co_owners(identity.node)
+    identity.is_initialized
+        && member_count > 1
+        && state.layout.has_co_owners_everywhere(identity.node)
 }
 
 /// Durably records that acknowledged data was lost. If an earlier loss is still recorded, the new
@@ -150,8 +153,8 @@ pub(crate) fn open_store(
 
     repair::replace_missing_index(&journal_dir, &index_dir)?;
     if let Some(repair) = JournalRepair::plan(&journal_dir, &index_dir)? {
-        let backup_path = repair.install(&journal_dir, &index_dir, owner)?;
-        tracing::warn!(kept_as = %backup_path.display(), "the damaged journal is replaced by its readable records");
+        let quarantine_path = repair.install(&journal_dir, &index_dir, owner)?;
+        tracing::warn!(kept_as = %quarantine_path.display(), "the damaged journal is replaced by its readable records");
     }
 
     let (store, recovery_report) = open::open_dir(&journal_dir, &index_dir, owner, on_poison())?;

@@ -269,25 +269,29 @@ fn a_transfer_is_stalled_while_partitions_left_and_bytes_received_are_unchanged(
 
 #[test]
 fn many_delays_count_as_starvation_and_one_long_pause_does_not() {
-    let measure = |delays_ms: &[u64]| {
+    let percent_and_longest_of = |delays_ms: &[u64]| {
         let mut delays = SchedulingDelays::default();
         delays_ms
             .iter()
             .for_each(|delay_ms| delays.observe(250, *delay_ms));
         delays.percent_and_longest_ms()
     };
-    assert_eq!(measure(&[250; 10]).0, 50);
-    assert_eq!(measure(&[250; 5]).0, 0, "too short a time to tell");
-    assert_eq!(measure(&[0; 40]), (0, 0));
+    assert_eq!(percent_and_longest_of(&[250; 10]).0, 50);
+    assert_eq!(
+        percent_and_longest_of(&[250; 5]).0,
+        0,
+        "too short a time to tell"
+    );
+    assert_eq!(percent_and_longest_of(&[0; 40]), (0, 0));
     let delays_with_one_pause = [vec![0; 30], vec![60_000], vec![0; 5]].concat();
     assert_eq!(
-        measure(&delays_with_one_pause),
+        percent_and_longest_of(&delays_with_one_pause),
         (10, 60_000),
         "it was stopped once"
     );
     let delays_then_recovery = [vec![5_000; 10], vec![0; 60]].concat();
     assert_eq!(
-        measure(&delays_then_recovery),
+        percent_and_longest_of(&delays_then_recovery),
         (0, 0),
         "what is over is forgotten"
     );

@@ -148,11 +148,12 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
     // `Fails` fault if it shows that the same calls fail more often or succeed less often.
     let mut trends = trends::find_trends(&traffic.counts);
     trends.retain(|trend| {
-        let has_fault = symptoms.iter().any(|symptom| {
+        let same_calls_are_failing = symptoms.iter().any(|symptom| {
             symptom.change == ChangeKind::Fails
                 && symptom.series.counts_same_calls_as(&trend.series)
         });
-        !(has_fault && (trend.series.is_failure() || trend.is_fall()) || has_ended(traffic, trend))
+        !(same_calls_are_failing && (trend.series.is_failure() || trend.is_fall())
+            || has_ended(traffic, trend))
     });
 
     // Within one result category, put falling rates first. Then sort by processing stage, so that
@@ -217,8 +218,8 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
     }
 
     // If an export only writes to a bucket, its failure explains missing keys in that bucket.
-    let is_miss = |trend: &Trend| trend.series.result_category() == ResultCategory::NotFound;
-    if is_miss(effect)
+    let is_not_found = |trend: &Trend| trend.series.result_category() == ResultCategory::NotFound;
+    if is_not_found(effect)
         && dependencies
             .write_only_users_of(&effect_component)
             .any(|export| *export == cause_component)
@@ -226,7 +227,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return cause.change == ChangeKind::Fails;
     }
     // Missing keys cannot affect an export that only writes to the bucket.
-    if is_miss(cause)
+    if is_not_found(cause)
         && dependencies
             .write_only_users_of(&cause_component)
             .any(|export| *export == effect_component)
@@ -289,7 +290,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
 
     // A backlog may begin long after its cause. Any other effect must begin at about the same time
     // as its cause.
-    is_dependency && (is_backlog || cause.began_with(effect))
+    is_dependency && (is_backlog || cause.has_similar_onset(effect))
 }
 
 fn explains_within_component(traffic: &Traffic, cause: &Trend, effect: &Trend) -> bool {
@@ -300,7 +301,7 @@ fn explains_within_component(traffic: &Traffic, cause: &Trend, effect: &Trend) -
             && cause.change == ChangeKind::Stopped
             && traffic
                 .total(
-                    &|series| series.has_same_object(&cause.series),
+                    &|series| series.has_same_activity_and_object(&cause.series),
                     RELATED_WITHIN_S,
                 )
                 .calls
@@ -396,9 +397,10 @@ impl SymptomGroup {
                 .dependents_of(&server)
                 .flat_map(|worker| dependencies.dependents_of(worker));
             let producers = queues.flat_map(|queue| dependencies.write_only_users_of(queue));
-            let inputs = producers.flat_map(|producer| dependencies.dependencies_of(producer));
+            let producer_inputs =
+                producers.flat_map(|producer| dependencies.dependencies_of(producer));
             suspects.extend(
-                inputs
+                producer_inputs
                     .filter(|resource| resource.kind == ResourceKind::Document)
                     .cloned(),
             );
@@ -439,12 +441,12 @@ impl SymptomGroup {
             // `other` is about failing calls, or about a fault that involves an external server.
             // Merge it only if the two leads have the same error code and client, or began together
             // in the same component.
-            let is_same_client_error = lead_series.is_error_code()
+            let has_same_error_code = lead_series.is_error_code()
                 && lead_series.is_client_request()
                 && lead_series.result == other_series.result;
-            return (is_same_client_error && lead_series.token == other_series.token)
+            return (has_same_error_code && lead_series.token == other_series.token)
                 || (lead_series.component() == other_series.component()
-                    && self.lead.began_with(&other.lead));
+                    && self.lead.has_similar_onset(&other.lead));
         }
 
         // Failed requests trigger no further work, so other rates fall. This can affect even
@@ -458,7 +460,7 @@ impl SymptomGroup {
             && other_series.processing_stage() >= 2;
         if (has_failing_requests || is_downstream)
             && other.symptoms().all(Trend::is_fall)
-            && self.lead.began_with(&other.lead)
+            && self.lead.has_similar_onset(&other.lead)
         {
             return true;
         }
@@ -477,9 +479,9 @@ impl SymptomGroup {
                 || (is_part_of_app(trend) && is_part_of_app(other))
         };
         self.symptoms().any(|group_trend| {
-            other
-                .symptoms()
-                .any(|trend| group_trend.began_with(trend) && are_related(group_trend, trend))
+            other.symptoms().any(|trend| {
+                group_trend.has_similar_onset(trend) && are_related(group_trend, trend)
+            })
         })
     }
 }
@@ -511,7 +513,7 @@ impl Trend {
     }
 
     /// Whether the two trends began at about the same time, allowing for the uncertainty of both.
-    pub fn began_with(&self, other: &Self) -> bool {
+    pub fn has_similar_onset(&self, other: &Self) -> bool {
         let age_s_max = |trend: &Self| trend.age_s + trend.uncertainty_s.max(RELATED_WITHIN_S);
         self.age_s <= age_s_max(other) && other.age_s <= age_s_max(self)
     }

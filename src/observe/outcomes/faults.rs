@@ -1,6 +1,6 @@
 //! Finds faults: calls that fail or have slowed down. Failures of frequent calls are detected
-//! within half a minute. Detecting a change of rate takes longer, because it needs a comparison
-//! with a baseline.
+//! within half a minute. Detecting a change in the failure rate takes longer, because it needs a
+//! baseline. The module `shift` finds such changes.
 //!
 //! A step is one sampling interval of ten seconds. A `Period` holds the call totals of one step, or
 //! of several steps for older data. A run (`FaultRun`) is a sequence of periods that show the same
@@ -20,9 +20,9 @@ const FAILED_SHARE_MIN: f64 = 0.05;
 /// Like [`FAILED_SHARE_MIN`], for attempts to process a job. It is higher because jobs are retried,
 /// so a constant share of failed attempts is normal.
 const FAILED_ATTEMPTS_SHARE_MIN: f64 = 0.25;
-/// The minimum number of failures for a fault. Failures in three periods also suffice if over 70 %
-/// of the calls fail and they are not client requests. This catches a failing task that runs
-/// rarely.
+/// The minimum number of failures for a fault. For calls other than client requests, fewer suffice
+/// if three periods each have a failure and over 70 % of the calls fail. This catches a failing
+/// task that runs rarely.
 const FAILURES_MIN: f64 = 5.0;
 /// A fault has ended once this many failures were expected, but none occurred. For example, if 10 %
 /// of the calls were failing, the fault ends after 40 consecutive successes.
@@ -43,9 +43,9 @@ const SLOWDOWN_MS_MIN: f64 = 300.0;
 /// How long a slowdown must last. Leader elections and compactions are shorter, so they are not
 /// reported.
 const SLOWDOWN_S_MIN: u64 = 50;
-/// The minimum number of slow steps for a slowdown to be certain (see [`Faults::certain`]). The
-/// baseline duration is averaged over up to ten times this number of periods.
-const SLOW_STEPS_MIN: usize = 3;
+/// The minimum number of slow periods for a slowdown to be certain (see [`Faults::certain`]). The
+/// baseline duration is averaged over up to ten times as many periods.
+const SLOW_PERIODS_MIN: usize = 3;
 /// If there is no baseline, calls count as slow if their mean duration is at least this long. They
 /// go into `Faults::possible`, because they may explain why their callers time out.
 const ALWAYS_SLOW_MS: f64 = 1000.0;
@@ -77,15 +77,15 @@ pub fn find_faults(traffic: &Traffic) -> Faults {
             .filter(|series| series.measure == Measure::Count),
     );
     let mut faults = Faults::default();
-    for siblings in counter_series.chunk_by(|left, right| left.counts_same_calls_as(right)) {
-        let Some(first_sibling) = siblings.first() else {
+    for result_series in counter_series.chunk_by(|left, right| left.counts_same_calls_as(right)) {
+        let Some(first_series) = result_series.first() else {
             continue;
         };
         faults
             .certain
-            .extend(find_failure(traffic, siblings, &Series::is_failure));
+            .extend(find_failure(traffic, result_series, &Series::is_failure));
 
-        if first_sibling.is_sent_by_app() || first_sibling.kind == SeriesKind::Server {
+        if first_series.is_sent_by_app() || first_series.kind == SeriesKind::Server {
             let is_routine_failure = |series: &Series| {
                 !series.is_failure()
                     && matches!(
@@ -95,19 +95,19 @@ pub fn find_faults(traffic: &Traffic) -> Faults {
             };
             faults
                 .possible
-                .extend(find_failure(traffic, siblings, &is_routine_failure));
+                .extend(find_failure(traffic, result_series, &is_routine_failure));
         }
 
         // Check only these kinds of call for slowdowns. The duration of any other request depends
         // on its size or includes a wait.
-        let is_duration_checked = first_sibling.kind.belongs_to_app()
-            || first_sibling.is_sent_by_app()
+        let is_duration_checked = first_series.kind.belongs_to_app()
+            || first_series.is_sent_by_app()
             || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS]
-                .contains(&first_sibling.activity.as_str());
+                .contains(&first_series.activity.as_str());
         if !is_duration_checked {
             continue;
         }
-        match find_slowdown(traffic, first_sibling) {
+        match find_slowdown(traffic, first_series) {
             Some((trend, true)) => faults.certain.push(trend),
             Some((trend, false)) => faults.possible.push(trend),
             None => {}
@@ -116,16 +116,16 @@ pub fn find_faults(traffic: &Traffic) -> Faults {
     faults
 }
 
-/// Finds an ongoing failure. `siblings` are the series that count the same calls, one series per
-/// result. `is_failure` selects the results that count as failures.
+/// Finds an ongoing failure. `result_series` are the series that count the same calls, one series
+/// per result. `is_failure` selects the results that count as failures.
 fn find_failure(
     traffic: &Traffic,
-    siblings: &[&Series],
+    result_series: &[&Series],
     is_failure: &dyn Fn(&Series) -> bool,
 ) -> Option<Trend> {
-    let failing_series = siblings.iter().find(|series| is_failure(series))?;
+    let representative_series = result_series.iter().find(|series| is_failure(series))?;
     let mut periods = traffic.periods_with_failures(
-        &|other| other.counts_same_calls_as(failing_series),
+        &|other| other.counts_same_calls_as(representative_series),
         is_failure,
     );
     periods.retain(|period| period.calls > 0.0);
@@ -133,18 +133,20 @@ fn find_failure(
     // Some client requests never succeed, for example those with a mistyped path or name. Consider
     // only the latest burst of such requests. Otherwise occasional typos would add up to one long
     // fault.
-    if failing_series.is_client_request() && siblings.iter().all(|series| is_failure(series)) {
+    if representative_series.is_client_request()
+        && result_series.iter().all(|series| is_failure(series))
+    {
         let burst = periods
             .chunk_by(|newer, older| older.age_s <= newer.start_age_s() + REQUEST_PAUSE_S_MAX)
             .next()?;
         periods.truncate(burst.len());
     }
 
-    let run = failing_run(&periods)?;
-    if failing_series.is_client_request() && run.total.age_s > REQUEST_PAUSE_S_MAX {
+    let run = find_failure_run(&periods)?;
+    if representative_series.is_client_request() && run.total.age_s > REQUEST_PAUSE_S_MAX {
         return None;
     }
-    if failing_series.activity == JOB_ATTEMPTS
+    if representative_series.activity == JOB_ATTEMPTS
         && run.total.failed_share() < FAILED_ATTEMPTS_SHARE_MIN
     {
         return None;
@@ -154,7 +156,7 @@ fn find_failure(
         calls, failures, ..
     } = run.total;
     let is_frequent = failures >= FAILURES_MIN && run.faulty_period_count >= 2;
-    let is_mostly_failing = !failing_series.is_client_request()
+    let is_mostly_failing = !representative_series.is_client_request()
         && run.faulty_period_count >= 3
         && run.total.failed_share() > 0.7;
     if !is_frequent && !is_mostly_failing {
@@ -171,7 +173,7 @@ fn find_failure(
         .start_age_s();
     let calls_within =
         |series: &Series, span_s| traffic.total(&|other| other == series, span_s).calls;
-    let failure_series = siblings.iter().filter(|series| is_failure(series));
+    let failure_series = result_series.iter().filter(|series| is_failure(series));
     let series = failure_series.max_by(|left, right| {
         calls_within(left, recent_span_s).total_cmp(&calls_within(right, recent_span_s))
     })?;
@@ -231,7 +233,7 @@ pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
 }
 
 /// Finds the ongoing run of failures. `periods` holds only periods with calls, newest first.
-fn failing_run(periods: &[Period]) -> Option<FaultRun> {
+fn find_failure_run(periods: &[Period]) -> Option<FaultRun> {
     let failing_periods = || {
         periods
             .iter()
@@ -243,15 +245,15 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
 
     // Estimate the failure share only around the latest failures. Including the successes before or
     // after them would lower the estimate, and a fault that has ended would then seem ongoing.
-    let last_failing_periods: Period = periods
+    let total_around_failures: Period = periods
         .get(last_failure_index..=third_last_failure_index.min(last_failure_index + 30))?
         .iter()
         .sum();
-    let last_two_periods: Period = periods.iter().skip(last_failure_index).take(2).sum();
-    let failed_share = if last_two_periods.failures >= FAILURES_MIN {
-        last_two_periods.failed_share()
+    let total_at_last_failure: Period = periods.iter().skip(last_failure_index).take(2).sum();
+    let failed_share = if total_at_last_failure.failures >= FAILURES_MIN {
+        total_at_last_failure.failed_share()
     } else {
-        last_failing_periods.failed_share()
+        total_around_failures.failed_share()
     };
 
     // Find the start of the run with a cumulative sum (CUSUM), going back in time. Each period adds
@@ -310,14 +312,14 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
 
     let latest_mean_ms = periods
         .iter()
-        .take(SLOW_STEPS_MIN)
+        .take(SLOW_PERIODS_MIN)
         .sum::<Period>()
         .mean_duration_ms()?;
-    let slow_step_count = periods
+    let slow_period_count = periods
         .iter()
         .take_while(|period| period.mean_duration_ms() >= Some(latest_mean_ms / 3.0))
         .count();
-    let (slow_periods, earlier_periods) = periods.split_at(slow_step_count);
+    let (slow_periods, earlier_periods) = periods.split_at(slow_period_count);
     let age_s = slow_periods.last()?.start_age_s();
 
     // Exclude the step just before the run from the baseline. Calls are counted when they end, so
@@ -331,11 +333,11 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         .map_or(age_s + DEFAULT_ONSET_UNCERTAINTY_S, Period::start_age_s);
     let run = FaultRun {
         total: slow_periods.iter().sum(),
-        faulty_period_count: slow_step_count,
+        faulty_period_count: slow_period_count,
         age_s,
         uncertainty_s: last_good_age_s.saturating_sub(age_s),
     };
-    if slow_step_count < 2 || !run.is_ongoing() {
+    if slow_period_count < 2 || !run.is_ongoing() {
         return None;
     }
 
@@ -356,7 +358,7 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     let baseline = earlier_periods
         .iter()
         .filter(|period| period.failed_share() < FAILED_SHARE_MIN)
-        .take(10 * SLOW_STEPS_MIN);
+        .take(10 * SLOW_PERIODS_MIN);
     let Some(baseline_mean_ms) = baseline.sum::<Period>().mean_duration_ms() else {
         return (slow_mean_ms >= ALWAYS_SLOW_MS).then(|| {
             (
@@ -381,7 +383,7 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         yesterday_ages_s.contains(&period.age_s)
             && period.mean_duration_ms() >= Some(slow_mean_ms / 2.0)
     });
-    let is_certain = slow_step_count >= SLOW_STEPS_MIN
+    let is_certain = slow_period_count >= SLOW_PERIODS_MIN
         && (SLOWDOWN_S_MIN..DAY_S).contains(&(age_s - run.total.age_s))
         && !is_daily;
     let text = format!(

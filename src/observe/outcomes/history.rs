@@ -402,12 +402,12 @@ impl Point {
 
 /// The time-weighted mean of the points, or 0 if there are none.
 pub fn mean<'p>(points: impl IntoIterator<Item = &'p Point>) -> f64 {
-    let add = |(sum, span_s): (f64, u64), point: &Point| {
+    let add_point = |(sum, span_s): (f64, u64), point: &Point| {
         (
             sum + point.value * point.span_s as f64,
             span_s + point.span_s,
         )
     };
-    let (sum, span_s) = points.into_iter().fold((0.0, 0), add);
+    let (sum, span_s) = points.into_iter().fold((0.0, 0), add_point);
     sum / span_s.max(1) as f64
 }

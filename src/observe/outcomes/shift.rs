@@ -246,9 +246,9 @@ impl ShiftDetector<'_> {
             .sum();
 
         let poisson_variance = shift.mean_before * point_count / steps_before;
-        let is_on_a_timer = variance <= poisson_variance / 8.0
+        let is_periodic = variance <= poisson_variance / 8.0
             && (points_before.len() >= 5 || shift.mean_before == 0.0);
-        let threshold = if is_on_a_timer {
+        let threshold = if is_periodic {
             G_TEST_PERIODIC_MIN
         } else {
             G_TEST_MIN
@@ -305,12 +305,12 @@ impl ShiftDetector<'_> {
             .filter(|step_count| *step_count as u64 * STEP_S <= shift.age_s)
             .all(|step_count| {
                 let recent_mean = mean(latest_points.iter().take(step_count));
-                let is_too_rare =
+                let has_too_few_events =
                     shift.mean_before.max(shift.mean_after) * (step_count as f64) < 10.0;
                 if shift.mean_after == 0.0 {
                     recent_mean == 0.0
                 } else {
-                    is_too_rare || shift.fraction_of_shift(recent_mean) >= 0.5
+                    has_too_few_events || shift.fraction_of_shift(recent_mean) >= 0.5
                 }
             })
     }
@@ -326,14 +326,14 @@ impl ShiftDetector<'_> {
         // `HOUR_S` makes `recurs_in` lower its threshold to allow for that, but a match is then
         // weak evidence. So pass it only if yesterday is not comparable (a Sunday, say). Otherwise
         // apply the stricter five-minute threshold to the hourly points too.
-        let slot_s = if is_yesterday_comparable {
+        let assumed_slot_s = if is_yesterday_comparable {
             FIVE_MINUTES_S
         } else {
             HOUR_S
         };
         let recurred_on = |days_ago| {
             shift.recurs_in(&five_minute_points, days_ago, FIVE_MINUTES_S)
-                || shift.recurs_in(&hourly_points, days_ago, slot_s)
+                || shift.recurs_in(&hourly_points, days_ago, assumed_slot_s)
         };
 
         shift.has_precedent(&self.points(0, 3))
@@ -434,9 +434,10 @@ impl Shift {
     /// Whether the series already stayed near its new value for some time in the hour before the
     /// shift.
     fn has_precedent(&self, points: &[Point]) -> bool {
-        let newest_age_s = self.age_s + self.uncertainty_s;
+        let baseline_end_age_s = self.age_s + self.uncertainty_s;
         let earlier_points = points.iter().filter(|point| {
-            (newest_age_s..newest_age_s + TIME_OF_DAY_TOLERANCE_S).contains(&point.age_s)
+            (baseline_end_age_s..baseline_end_age_s + TIME_OF_DAY_TOLERANCE_S)
+                .contains(&point.age_s)
         });
         let earlier_points: Vec<Point> = earlier_points.copied().collect();
         let Some(span_s) = earlier_points.first().map(|point| point.span_s) else {
@@ -450,7 +451,7 @@ impl Shift {
             .unwrap_or(usize::MAX)
             .max(1);
         earlier_points.windows(window_len).any(|window| {
-            self.fraction_of_shift(mean(window)) >= 0.6 * visible_share(self.age_s, span_s)
+            self.fraction_of_shift(mean(window)) >= 0.6 * visible_fraction(self.age_s, span_s)
         })
     }
 
@@ -470,7 +471,7 @@ impl Shift {
     /// Whether the series had the same shift at the same time of day, `days_ago` days earlier.
     fn recurs_in(&self, points: &[Point], days_ago: u64, slot_s: u64) -> bool {
         let has_new_value = |point: &Point| {
-            self.fraction_of_shift(point.value) >= 0.45 * visible_share(self.age_s, slot_s)
+            self.fraction_of_shift(point.value) >= 0.45 * visible_fraction(self.age_s, slot_s)
         };
         let points_near_start = || points_around(points, days_ago * DAY_S + self.age_s);
         points_near_start().any(|point| self.resembles_baseline(point))
@@ -481,7 +482,7 @@ impl Shift {
     /// Whether a point's value is close to the value before the shift.
     fn resembles_baseline(&self, point: &Point) -> bool {
         1.0 - self.fraction_of_shift(point.value)
-            >= 0.4 * visible_share(self.baseline_s, point.span_s)
+            >= 0.4 * visible_fraction(self.baseline_s, point.span_s)
     }
 }
 
@@ -496,6 +497,6 @@ fn points_around(points: &[Point], age_s: u64) -> impl Iterator<Item = &Point> {
 /// The fraction of a change that is visible in a slot's mean. The change lasts `duration_s`
 /// seconds, and the slot `slot_s` seconds. For example, a 15-minute change shows at a quarter of
 /// its size in an hourly slot.
-fn visible_share(duration_s: u64, slot_s: u64) -> f64 {
+fn visible_fraction(duration_s: u64, slot_s: u64) -> f64 {
     (duration_s as f64 / slot_s as f64).min(1.0)
 }

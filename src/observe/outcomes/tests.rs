@@ -19,7 +19,7 @@ fn reads(result: SeriesResult) -> Series {
     }
 }
 
-fn devices() -> Series {
+fn present_devices() -> Series {
     Series::new(
         "devices",
         (SeriesKind::Bucket, "b"),
@@ -75,9 +75,9 @@ fn shop_requests(step: u64, open_days: u64) -> u64 {
 fn losing_half_of_the_devices_is_reported_as_one_group() {
     let samples_at = |step| {
         if step < 7 {
-            vec![(devices(), 12), (reads(SeriesResult::Ok), 20)]
+            vec![(present_devices(), 12), (reads(SeriesResult::Ok), 20)]
         } else {
-            vec![(devices(), 6), (reads(SeriesResult::Ok), 10)]
+            vec![(present_devices(), 6), (reads(SeriesResult::Ok), 10)]
         }
     };
     let machine_history = history(21, samples_at);
@@ -161,7 +161,7 @@ fn misses_that_replace_successful_reads_are_reported_until_they_end() {
 }
 
 #[test]
-fn a_token_change_client_caching_and_the_end_of_a_long_outage_are_not_reported() {
+fn token_rotation_and_client_caching_and_outage_recovery_are_not_reported() {
     for replacement in [
         Series {
             token: "new".to_owned(),
@@ -220,12 +220,12 @@ fn stopped_traffic_is_still_reported_hours_and_days_later() {
         assert!(texts.len() == 1, "{steps_later}: {texts:?}");
         assert!(texts[0].contains("stopped"), "{steps_later}: {texts:?}");
     }
-    let end_step = 8 * DAY + 11 * HOUR;
+    let base_step = 8 * DAY + 11 * HOUR;
     for steps_later in [3 * MINUTE + 4 * HOUR, 6 * HOUR, DAY + 4 * HOUR, 3 * DAY] {
-        let texts = simulated_trends(end_step + steps_later, |step| {
+        let texts = simulated_trends(base_step + steps_later, |step| {
             vec![(
                 reads(SeriesResult::Ok),
-                if step < end_step + 4 * HOUR {
+                if step < base_step + 4 * HOUR {
                     shop_requests(step, 5)
                 } else {
                     0
@@ -310,10 +310,13 @@ fn devices_that_switch_on_and_off_randomly_are_not_reported() {
             for (device, is_on) in (0..).zip(&mut is_on) {
                 *is_on ^= random_below([seed, step, device], if *is_on { 18 } else { 6 }) == 0;
             }
-            let count = is_on.iter().filter(|is_on| **is_on).count() as u64;
+            let online_count = is_on.iter().filter(|is_on| **is_on).count() as u64;
             history[0].record_step(
                 DAY + step,
-                [(devices(), count), (reads(SeriesResult::Ok), 5 * count)],
+                [
+                    (present_devices(), online_count),
+                    (reads(SeriesResult::Ok), 5 * online_count),
+                ],
             );
             assert_eq!(trend_texts(&history), [""; 0], "seed {seed}, step {step}");
         }
@@ -387,7 +390,9 @@ fn many_short_lived_series_do_not_evict_a_continuously_used_series() {
 
 #[test]
 fn the_golden_history_stays_readable() {
-    let history = history(2, |_| vec![(reads(SeriesResult::Ok), 300), (devices(), 12)]);
+    let history = history(2, |_| {
+        vec![(reads(SeriesResult::Ok), 300), (present_devices(), 12)]
+    });
     assert_eq!(
         codec::hex(&history.encode()),
         include_str!("golden_v1.hex").trim()
@@ -395,6 +400,6 @@ fn the_golden_history_stays_readable() {
     let decoded_history = History::decode(&history.encode()).unwrap();
     assert_eq!(
         Vec::from_iter(decoded_history.current_values()),
-        [(&devices(), 12), (&reads(SeriesResult::Ok), 0)]
+        [(&present_devices(), 12), (&reads(SeriesResult::Ok), 0)]
     );
 }

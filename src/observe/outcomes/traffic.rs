@@ -77,20 +77,21 @@ impl Traffic {
             .counts
             .points_of_all_tiers(&sum_series(&self.durations, &is_selected));
 
-        let to_period = |((calls, failures), duration_point): ((Point, Point), Point)| {
-            let step_count = (calls.span_s / STEP_S) as f64;
-            let timed_step_count =
-                if duration_point.value > 0.0 && calls.start_age_s() <= self.durations_covered_s {
-                    step_count
-                } else {
-                    0.0
-                };
+        let to_period = |((call_point, failure_point), duration_point): ((Point, Point), Point)| {
+            let step_count = (call_point.span_s / STEP_S) as f64;
+            let timed_step_count = if duration_point.value > 0.0
+                && call_point.start_age_s() <= self.durations_covered_s
+            {
+                step_count
+            } else {
+                0.0
+            };
             Period {
-                age_s: calls.age_s,
-                span_s: calls.span_s,
-                calls: calls.value * step_count,
-                failures: failures.value * step_count,
-                timed_calls: calls.value * timed_step_count,
+                age_s: call_point.age_s,
+                span_s: call_point.span_s,
+                calls: call_point.value * step_count,
+                failures: failure_point.value * step_count,
+                timed_calls: call_point.value * timed_step_count,
                 total_duration_ms: duration_point.value * timed_step_count,
             }
         };

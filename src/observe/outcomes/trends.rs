@@ -66,7 +66,7 @@ pub fn find_trends(history: &MergedHistory) -> Vec<Trend> {
             || trend.series.result_category() != ResultCategory::Succeeded
             || fallen_series
                 .iter()
-                .any(|series| series.has_same_object(&trend.series))
+                .any(|series| series.has_same_activity_and_object(&trend.series))
     });
 
     sort::by_key(&mut trends, |trend| {
@@ -84,7 +84,7 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
         history
             .series
             .iter()
-            .filter(|(other, _)| other.has_same_object(series))
+            .filter(|(other, _)| other.has_same_activity_and_object(series))
     };
     let all_results_means = SlotMeans::sum(
         series_of_same_object()
@@ -121,7 +121,7 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
             find_rise().filter(|shift| shift.mean_before > 0.0)
         }
         ResultCategory::Succeeded => find_fall()
-            .filter(|shift| !is_replaced(history, series, shift))
+            .filter(|shift| !has_traffic_moved(history, series, shift))
             .or_else(find_rise),
         ResultCategory::Backlog => {
             let current_rise = find_rise().map(|shift| Shift {
@@ -141,7 +141,7 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
 }
 
 /// Whether a fall is harmless because the same clients now use a new token or their own cache.
-fn is_replaced(history: &MergedHistory, series: &Series, fall: &Shift) -> bool {
+fn has_traffic_moved(history: &MergedHistory, series: &Series, fall: &Shift) -> bool {
     // Each job is delivered to only one worker. If this worker still takes some jobs, a second
     // worker competes with it rather than replacing it.
     if series.activity == JOB_TAKES && fall.mean_after > 0.0 {
@@ -149,7 +149,7 @@ fn is_replaced(history: &MergedHistory, series: &Series, fall: &Shift) -> bool {
     }
 
     let may_replace = |other: &Series| {
-        other.has_same_object(series)
+        other.has_same_activity_and_object(series)
             && other.detail == series.detail
             && (other.result == series.result || other.result == SeriesResult::NotModified)
     };
@@ -204,7 +204,7 @@ fn trends_across_callers(history: &MergedHistory, reported_trends: &[Trend]) -> 
         };
         let shift = detector
             .find_shift(Direction::Down)
-            .filter(|shift| !is_replaced(history, &series, shift))
+            .filter(|shift| !has_traffic_moved(history, &series, shift))
             .or_else(|| detector.find_shift(Direction::Up))?;
 
         let mut trend = Trend::from_shift(&series, &shift, detector.in_use_s);

@@ -11,7 +11,7 @@ const WINDOW_MS: u64 = 60_000;
 const STEP_MS: u64 = 5_000;
 /// Refusals must occur in at least this many steps to raise an alarm. A shorter burst, such as
 /// after the loss of a machine, needs no action by an operator.
-const STEPS_MIN: usize = 3;
+const STEPS_WITH_REFUSALS_MIN: usize = 3;
 /// An alarm ends after this long without a refusal. Devices retry within seconds, so a lasting
 /// problem would cause another refusal within this time.
 const CLEAR_AFTER_MS: u64 = 15_000;
@@ -201,20 +201,20 @@ impl RecentRefusals {
         step_starts_ms.dedup();
 
         let has_stopped = now_ms.saturating_sub(*step_starts_ms.last()?) >= CLEAR_AFTER_MS;
-        (step_starts_ms.len() >= STEPS_MIN && !has_stopped).then_some(sums)
+        (step_starts_ms.len() >= STEPS_WITH_REFUSALS_MIN && !has_stopped).then_some(sums)
     }
 
     /// Returns the refused requests if their share justifies an alarm. `total_requests` is the
     /// number of all requests since the node started.
     pub fn alarming_share(&mut self, total_requests: u64, now_ms: u64) -> Option<RefusedShare> {
         self.advance(total_requests, now_ms);
-        let connection_count: u64 = self
+        let refused_connection_total: u64 = self
             .steps
             .iter()
             .map(|step| step.refused_connection_count)
             .sum();
-        let request_count =
-            total_requests.saturating_sub(self.steps.front()?.requests_at_start) + connection_count;
+        let request_count = total_requests.saturating_sub(self.steps.front()?.requests_at_start)
+            + refused_connection_total;
 
         let share_above = |cause, percent: u64| {
             let sums = self.lasting_refusals(|other_cause| other_cause == cause, now_ms)?;

@@ -88,10 +88,10 @@ fn cause_chain(timeline: &[LinkedEntry]) -> Vec<String> {
                 .clone()
                 .unwrap_or_else(|| linked_entry.entry.kind.clone()),
         );
-        current = linked_entry.cause_id.as_ref().and_then(|cause| {
+        current = linked_entry.cause_id.as_ref().and_then(|cause_id| {
             timeline
                 .iter()
-                .find(|linked_entry| linked_entry.entry.id == *cause)
+                .find(|linked_entry| linked_entry.entry.id == *cause_id)
         });
         assert!(chain.len() < 20, "a circle: {chain:?}");
     }
@@ -416,7 +416,7 @@ fn a_command_explains_only_events_of_the_node_that_it_names() {
 
 #[test]
 fn a_layout_commit_is_linked_to_its_latest_possible_cause() {
-    let cause = |bucket_created_ms| {
+    let cause_chain_for = |bucket_created_ms| {
         let create_bucket = operator_command(
             bucket_created_ms,
             "defines bucket `b`: 1 copy; it holds files; values stay",
@@ -427,8 +427,8 @@ fn a_layout_commit_is_linked_to_its_latest_possible_cause() {
             entry(1, 40, Kind::LayoutCommitted, 0),
         ]))
     };
-    assert_eq!(cause(10), ["layout_committed", "member_joined"]);
-    assert_eq!(cause(30), ["layout_committed", "ordered"]);
+    assert_eq!(cause_chain_for(10), ["layout_committed", "member_joined"]);
+    assert_eq!(cause_chain_for(30), ["layout_committed", "ordered"]);
 }
 
 #[test]

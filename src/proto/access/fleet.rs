@@ -136,7 +136,7 @@ pub enum FleetError {
     #[error("rate: 1 to {RATE_MAX} requests a second")]
     RateOutOfRange,
     #[error("volume: at least 1 MiB an hour, or 0 for no limit")]
-    VolumeTooSmall,
+    WriteQuotaTooSmall,
 }
 
 /// Validates a device's id. An id must not contain a slash, because patterns rely on the slash
@@ -417,7 +417,7 @@ pub fn check_write_quota(bytes_per_hour: u64) -> Result<(), FleetError> {
     if bytes_per_hour == 0 || bytes_per_hour >= WRITE_QUOTA_MIN {
         return Ok(());
     }
-    Err(FleetError::VolumeTooSmall)
+    Err(FleetError::WriteQuotaTooSmall)
 }
 
 /// Enforces one device's write quota with the leaky bucket algorithm. The counted bytes drain at a
@@ -514,7 +514,7 @@ mod tests {
             .into_iter()
             .filter(|id| check_id(id).is_ok())
             .collect();
-        let mut match_count = 0;
+        let mut grant_count = 0;
         for key in all_strings("ab/", 6) {
             let candidates = patterns
                 .iter()
@@ -522,7 +522,7 @@ mod tests {
             let grants: Vec<_> = candidates
                 .filter(|(pattern, id)| pattern.covers(id, "b", AccessTarget::Key(key.as_bytes())))
                 .collect();
-            match_count += grants.len();
+            grant_count += grants.len();
             for ((pattern_a, id_a), (pattern_b, id_b)) in grants
                 .iter()
                 .flat_map(|grant_a| grants.iter().map(move |grant_b| (grant_a, grant_b)))
@@ -535,7 +535,7 @@ mod tests {
                 );
             }
         }
-        assert!(match_count > 1000);
+        assert!(grant_count > 1000);
     }
 
     #[test]

@@ -31,7 +31,8 @@ pub enum Scope {
     /// Like [`Scope::Data`], but read-only.
     #[serde(rename = "data:read")]
     DataRead,
-    /// Read and replace the routing table, and nothing else.
+    /// Read and replace the routing table, which maps request paths of devices to redirects or
+    /// values. Allows nothing else.
     #[serde(rename = "routes")]
     Routes,
     /// Use the web pages of the app that is deployed on the cluster. Only users can have this
@@ -114,9 +115,9 @@ pub enum Need {
     ReadData,
     /// Changing buckets and their data.
     Data,
-    /// Reading the routing table.
+    /// Reading the routing table, which maps request paths of devices to redirects or values.
     ReadRoutes,
-    /// Replacing the routing table.
+    /// Replacing the routing table (see [`Need::ReadRoutes`]).
     Routes,
     /// Monitoring the cluster.
     Observe,

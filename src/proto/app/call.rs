@@ -12,12 +12,13 @@ use super::turn::{Refusal, Trigger};
 pub struct ObjectCall {
     pub class: String,
     pub id: String,
+    /// What to run: a method with its argument, or the object's timer.
     pub trigger: Trigger,
-    /// Identifies the caller, such as a device or a visitor of the app's web pages. For a timer
-    /// run, it identifies the object.
+    /// Identifies the caller, such as a device or a visitor of the app's web pages. If one of
+    /// the object's timers triggered the call, this identifies the object itself.
     pub sender_id: Option<u64>,
-    /// The caller and argument to which the call's `once` (idempotency) key is bound. It is sent
-    /// separately, in [`crate::message::Request::ScopedCall`].
+    /// The scope of the call's idempotency key (`once` in the API): its caller and its argument.
+    /// The scope is sent separately, in [`crate::message::Request::ScopedCall`].
     #[serde(skip)]
     pub once_scope: Option<OnceScope>,
 }

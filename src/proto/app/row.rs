@@ -228,11 +228,11 @@ impl ObjectRow {
     /// Encodes the row. Returns `None` if the row holds no state, puts or calls, so that its key
     /// can be deleted.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
-        let is_needed = self.state.is_some()
+        let has_content = self.state.is_some()
             || !self.outbox.is_empty()
             || !self.completed_calls.is_empty()
             || self.archive.is_some();
-        is_needed.then(|| serde_json::to_vec(self).unwrap_or_default())
+        has_content.then(|| serde_json::to_vec(self).unwrap_or_default())
     }
 
     /// Whether a delivery or a retry is scheduled implausibly far in the future. This happens if
@@ -243,7 +243,7 @@ impl ObjectRow {
         has_pending_work
             && self
                 .due_at_ms
-                .is_some_and(|due| due > now_ms + 2 * BACKOFF_MS_MAX)
+                .is_some_and(|due_ms| due_ms > now_ms + 2 * BACKOFF_MS_MAX)
     }
 
     /// Returns when the retained calls of a removed object expire.
@@ -297,11 +297,11 @@ impl ObjectRow {
                 + backoff::doubled_ms(FIRST_BACKOFF_MS, doublings, backoff_ms_max)
         });
 
-        let due = [self.wake_at, deliver_at, calls_expire_at]
+        let due_ms = [self.wake_at, deliver_at, calls_expire_at]
             .into_iter()
             .flatten()
             .min()
-            .map(|due| due.max(retry_at));
+            .map(|due_ms| due_ms.max(retry_at));
 
         // The back-off after a failed delivery does not delay a timer that has not yet run.
         let unattempted_wake_at = self.wake_at.filter(|wake_at| {
@@ -312,11 +312,11 @@ impl ObjectRow {
 
         // Never set a due time in the past. The regular search for due rows covers only recent
         // times, so it could miss the row until the next full scan.
-        self.due_at_ms = due
+        self.due_at_ms = due_ms
             .into_iter()
             .chain(unattempted_wake_at)
             .min()
-            .map(|due| due.max(now_ms));
+            .map(|due_ms| due_ms.max(now_ms));
 
         self.alarms.remove(REPEATED_FAILURE_ALARM);
         if self

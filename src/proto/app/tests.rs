@@ -184,16 +184,16 @@ fn the_latest_update_of_an_alarm_wins_unless_its_clock_was_ahead() {
 
 #[test]
 fn a_version_is_failing_only_if_worse_than_the_previous_one_and_no_single_device_is_at_fault() {
-    let call_counts = |failures, calls, device_of_call: fn(u64) -> u64| {
+    let call_counts = |failure_count, call_count, device_of_call: fn(u64) -> u64| {
         let mut counts = CallCounts::default();
-        for call in 0..calls {
-            counts.count_call(Some(device_of_call(call)), call < failures);
+        for call in 0..call_count {
+            counts.count_call(Some(device_of_call(call)), call < failure_count);
         }
         counts
     };
-    let is_version_failing = |failures, calls, previous_failures| {
-        call_counts(failures, calls, |call| call)
-            .failure_reason(&call_counts(previous_failures, 100, |call| call))
+    let is_version_failing = |failure_count, call_count, previous_failure_count| {
+        call_counts(failure_count, call_count, |call| call)
+            .failure_reason(&call_counts(previous_failure_count, 100, |call| call))
             .is_some()
     };
 

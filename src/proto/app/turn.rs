@@ -342,22 +342,22 @@ impl Turn {
     /// A delivered put stays in the row while a later put to the same key is undelivered. The later
     /// put's delivery needs it to tell the object's own value from another writer's; see
     /// [`super::put_order`].
-    pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
+    pub fn remove_delivered(&mut self, delivered_indexes: &BTreeSet<usize>) {
         let puts = self.row.outbox.iter().enumerate();
         let undelivered_puts: Vec<_> = puts
-            .filter(|(index, put)| !indexes.contains(index) && put.commit.is_some())
+            .filter(|(index, put)| !delivered_indexes.contains(index) && put.commit.is_some())
             .collect();
-        let is_needed = |put: &Put| {
+        let is_needed_by_later_put = |put: &Put| {
             undelivered_puts
                 .iter()
                 .any(|(_, later)| later.has_same_key_as(put))
         };
-        let mut removable_indexes = indexes.clone();
+        let mut removable_indexes = delivered_indexes.clone();
         removable_indexes.retain(|index| {
             self.row
                 .outbox
                 .get(*index)
-                .is_some_and(|put| !is_needed(put))
+                .is_some_and(|put| !is_needed_by_later_put(put))
         });
 
         let puts = std::mem::take(&mut self.row.outbox).into_iter().enumerate();
@@ -738,14 +738,14 @@ impl Turn {
         // While there is a backlog, only a timer turn may postpone the due time. Without this rule,
         // frequent calls could postpone the timer turn forever. Only a timer turn counts delivery
         // failures, so `REPEATED_FAILURE_ALARM` would never be raised.
-        if let Some(due) = previous_due_ms
+        if let Some(old_due_ms) = previous_due_ms
             && self.delivery_error.is_some()
             && self.trigger != Trigger::Timer
         {
-            self.row.due_at_ms = self.row.due_at_ms.min(Some(due.max(now_ms)));
+            self.row.due_at_ms = self.row.due_at_ms.min(Some(old_due_ms.max(now_ms)));
         }
 
-        let put_action = |body: Vec<u8>| Action::Put {
+        let to_put_action = |body: Vec<u8>| Action::Put {
             content_type: "application/json".to_owned(),
             body: Blob(body.into()),
             ttl_ms: None,
@@ -756,7 +756,7 @@ impl Turn {
             None => Condition::Absent,
         };
         TurnStep::Write(
-            self.row.encode().map_or(Action::Delete, put_action),
+            self.row.encode().map_or(Action::Delete, to_put_action),
             condition,
         )
     }

@@ -371,12 +371,12 @@ impl Backlog {
         let mut entries = Vec::new();
         let mut drained_segments = Vec::new();
         for segment in candidate_segments.iter().copied().filter(is_ready) {
-            let held = self
+            let held_numbers = self
                 .segments
                 .get(&segment)
                 .map(|held_segment| &held_segment.entry_numbers);
-            let waiting = held
-                .map(|held| self.ledger.waiting_entries(feed, segment, held))
+            let waiting = held_numbers
+                .map(|held_numbers| self.ledger.waiting_entries(feed, segment, held_numbers))
                 .unwrap_or_default();
             if waiting.is_empty() {
                 drained_segments.push(segment);
@@ -491,10 +491,10 @@ impl Backlog {
     }
 
     /// Drops the leases and the round-robin positions of the sinks that no longer exist.
-    pub fn retain_sinks(&mut self, exists: impl Fn(&str) -> bool) {
-        self.leases.retain(|sink_name, _| exists(sink_name));
+    pub fn retain_sinks(&mut self, sink_exists: impl Fn(&str) -> bool) {
+        self.leases.retain(|sink_name, _| sink_exists(sink_name));
         self.round_robin_positions
-            .retain(|sink_name, _| exists(sink_name));
+            .retain(|sink_name, _| sink_exists(sink_name));
     }
 
     pub fn record_outcome(
@@ -594,15 +594,15 @@ impl Backlog {
         limit: usize,
     ) -> Vec<EntryId> {
         let mut ids = Vec::new();
-        for (segment, held) in self.led_segments(log).filter(|(segment, _)| {
+        for (segment, held_numbers) in self.led_segments(log).filter(|(segment, _)| {
             start_after.is_none_or(|start_after| *segment >= start_after.segment)
         }) {
-            let waiting = self.ledger.waiting_entries(feed, segment, held);
-            let later = waiting
+            let waiting = self.ledger.waiting_entries(feed, segment, held_numbers);
+            let later_ids = waiting
                 .iter()
                 .map(|number| EntryId { segment, number })
                 .filter(|id| Some(*id) > start_after);
-            ids.extend(later.take(limit - ids.len()));
+            ids.extend(later_ids.take(limit - ids.len()));
             if ids.len() == limit {
                 break;
             }
@@ -617,13 +617,15 @@ impl Backlog {
         feed: SinkId,
         log: BucketId,
     ) -> impl Iterator<Item = (EntryId, &str)> {
-        let segments_with_progress = self.led_segments(log).filter_map(|(segment, held)| {
-            Some((segment, held, self.ledger.latest_progress(segment)?))
-        });
-        segments_with_progress.flat_map(move |(segment, held, progress)| {
+        let segments_with_progress =
+            self.led_segments(log)
+                .filter_map(|(segment, held_numbers)| {
+                    Some((segment, held_numbers, self.ledger.latest_progress(segment)?))
+                });
+        segments_with_progress.flat_map(move |(segment, held_numbers, progress)| {
             let parked = progress
                 .parked_entries(feed)
-                .without(&progress.waiting_entries(feed, held));
+                .without(&progress.waiting_entries(feed, held_numbers));
             let with_reason = move |number| {
                 (
                     EntryId { segment, number },
@@ -641,9 +643,9 @@ impl Backlog {
     pub fn feed_counts(&self, feed: SinkId, log: BucketId) -> FeedCounts {
         let mut counts = FeedCounts::default();
         let no_progress = DeliveryProgress::default();
-        for (segment, held) in self.led_segments(log) {
+        for (segment, held_numbers) in self.led_segments(log) {
             let progress = self.ledger.latest_progress(segment).unwrap_or(&no_progress);
-            let waiting = progress.waiting_entries(feed, held);
+            let waiting = progress.waiting_entries(feed, held_numbers);
             counts.waiting_count += waiting.count();
             counts.parked_count += progress.parked_entries(feed).without(&waiting).count();
 

@@ -119,18 +119,18 @@ mod tests {
         let mut remaining_count = entry_count;
         let mut now_ms = 0;
         for _ in 0..10_000 {
-            let entries = remaining_count
+            let batch_entry_count = remaining_count
                 .min(sizer.entries_max())
                 .min(sizer.bytes_max().div_ceil(entry_bytes));
             let batch = BatchSize {
-                entry_count: entries,
-                bytes: entries * entry_bytes,
+                entry_count: batch_entry_count,
+                bytes: batch_entry_count * entry_bytes,
             };
             let deadline_ms = sizer.deadline_ms(batch);
             now_ms += batch_duration_ms(batch).min(deadline_ms);
             if batch_duration_ms(batch) < deadline_ms {
                 sizer.record_success(batch, batch_duration_ms(batch));
-                remaining_count -= entries;
+                remaining_count -= batch_entry_count;
             } else {
                 sizer.record_failure(batch, deadline_ms);
             }

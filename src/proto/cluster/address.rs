@@ -4,7 +4,7 @@
 pub(crate) const NODE_ADDRESS_BYTES_MAX: usize = 270;
 
 /// Whether `text` has the syntax `host:port`. The host is not resolved.
-pub fn is_address(text: &str) -> bool {
+pub fn is_host_and_port(text: &str) -> bool {
     let is_allowed =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '[' | ']' | '%');
     let Some((host, port)) = text.rsplit_once(':') else {

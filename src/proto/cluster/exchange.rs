@@ -86,7 +86,7 @@ pub struct FingerprintPair {
 
 /// An action that the caller performs for a [`ReplicaComparison`]. `K` is the key type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ExchangeEffect<K> {
+pub enum ComparisonEffect<K> {
     /// Request the other owner's Merkle trees, and compare them with the local trees. Pass the
     /// result to [`ReplicaComparison::handle_leaves`].
     RequestLeaves {
@@ -142,9 +142,9 @@ pub struct CompareTotals {
     /// The number of keys that the recheck selected for repair.
     pub differing_key_count: usize,
     /// The number of fetched objects that changed the local copy.
-    pub fetched_count: usize,
+    pub locally_repaired_count: usize,
     /// The number of sent objects that the other owner merged.
-    pub sent_count: usize,
+    pub remotely_merged_count: usize,
 }
 
 /// One comparison of one partition with one other owner.
@@ -164,7 +164,7 @@ pub struct ReplicaComparison<K> {
     differing_keys: BTreeMap<K, FingerprintPair>,
     totals: CompareTotals,
     is_aborted: bool,
-    pending_effect: Option<ExchangeEffect<K>>,
+    pending_effect: Option<ComparisonEffect<K>>,
 }
 
 impl<K: Clone + Ord> ReplicaComparison<K> {
@@ -172,7 +172,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
     pub fn begin(mode: CompareMode, now_ms: u64) -> Self {
         let phase = ComparePhase::Leaves;
         let deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
-        let pending_effect = Some(ExchangeEffect::RequestLeaves { request_id: 1 });
+        let pending_effect = Some(ComparisonEffect::RequestLeaves { request_id: 1 });
         Self {
             phase,
             request_id: 1,
@@ -193,7 +193,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         &mut self,
         phase: ComparePhase,
         now_ms: u64,
-        build_effect: impl FnOnce(&Self, u64) -> ExchangeEffect<K>,
+        build_effect: impl FnOnce(&Self, u64) -> ComparisonEffect<K>,
     ) {
         self.phase = phase;
         self.request_id += 1;
@@ -234,7 +234,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
 
     fn request_leaves(&mut self, now_ms: u64) {
         self.start_request(ComparePhase::Leaves, now_ms, |_, request_id| {
-            ExchangeEffect::RequestLeaves { request_id }
+            ComparisonEffect::RequestLeaves { request_id }
         });
     }
 
@@ -250,7 +250,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         self.start_request(
             ComparePhase::Fingerprints,
             now_ms,
-            |comparison, request_id| ExchangeEffect::RequestFingerprints {
+            |comparison, request_id| ComparisonEffect::RequestFingerprints {
                 request_id,
                 scope: comparison
                     .difference
@@ -346,7 +346,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
             self.send_differing_objects(now_ms);
         } else {
             self.start_request(ComparePhase::Fetch, now_ms, |_, request_id| {
-                ExchangeEffect::Fetch { request_id, keys }
+                ComparisonEffect::Fetch { request_id, keys }
             });
         }
     }
@@ -355,7 +355,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
     /// changed the local copy.
     pub fn handle_fetched(&mut self, request_id: u64, changed_count: usize, now_ms: u64) {
         if self.is_awaited(request_id, ComparePhase::Fetch) {
-            self.totals.fetched_count += changed_count;
+            self.totals.locally_repaired_count += changed_count;
             self.send_differing_objects(now_ms);
         }
     }
@@ -371,7 +371,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
             self.continue_search(now_ms);
         } else {
             self.start_request(ComparePhase::Send, now_ms, |_, request_id| {
-                ExchangeEffect::Send { request_id, keys }
+                ComparisonEffect::Send { request_id, keys }
             });
         }
     }
@@ -379,7 +379,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
     /// Records that the other owner has merged `merged_count` objects.
     pub fn handle_sent(&mut self, request_id: u64, merged_count: usize, now_ms: u64) {
         if self.is_awaited(request_id, ComparePhase::Send) {
-            self.totals.sent_count += merged_count;
+            self.totals.remotely_merged_count += merged_count;
             self.continue_search(now_ms);
         }
     }
@@ -411,7 +411,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         self.differing_keys.clear();
     }
 
-    pub fn poll_effect(&mut self) -> Option<ExchangeEffect<K>> {
+    pub fn poll_effect(&mut self) -> Option<ComparisonEffect<K>> {
         self.pending_effect.take()
     }
 
@@ -428,7 +428,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
             ComparePhase::BeforeRecheck => {
                 let keys = self.differing_keys.keys().cloned().collect();
                 self.start_request(ComparePhase::Recheck, now_ms, |_, request_id| {
-                    ExchangeEffect::Recheck { request_id, keys }
+                    ComparisonEffect::Recheck { request_id, keys }
                 });
             }
             ComparePhase::BetweenSamples => self.request_leaves(now_ms),

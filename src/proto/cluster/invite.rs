@@ -13,7 +13,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::address::is_address;
+use crate::cluster::address::is_host_and_port;
 use ringfort_base::limits::{JOIN_TOKEN_CHARS_MAX, NODE_ADDRESSES_MAX};
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec};
@@ -101,8 +101,8 @@ impl JoinToken {
         });
 
         // Capping the length is harmless: `parse` would reject such a long token anyway.
-        let len_bytes = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
-        let bytes = [&[VERSION][..], &len_bytes, &body].concat();
+        let length_field = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
+        let bytes = [&[VERSION][..], &length_field, &body].concat();
         let crc = checksum::crc32c(&[&bytes]).to_le_bytes();
         format!(
             "{JOIN_TOKEN_PREFIX}{}",
@@ -152,16 +152,14 @@ impl JoinToken {
         }
 
         let bytes = codec::from_base64url(encoded).ok_or(JoinTokenError::Corrupted)?;
-        let (checksummed, crc) = bytes
+        let (payload, crc) = bytes
             .split_last_chunk::<CRC_BYTES>()
             .ok_or(JoinTokenError::Truncated)?;
-        if bytes.len() != expected_len
-            || checksum::crc32c(&[checksummed]) != u32::from_le_bytes(*crc)
-        {
+        if bytes.len() != expected_len || checksum::crc32c(&[payload]) != u32::from_le_bytes(*crc) {
             return Err(JoinTokenError::Corrupted);
         }
 
-        let body = checksummed.get(HEADER_BYTES..).unwrap_or_default();
+        let body = payload.get(HEADER_BYTES..).unwrap_or_default();
         let Ok((
             TokenBody {
                 authority_hash,
@@ -180,7 +178,7 @@ impl JoinToken {
         }
         if seeds.is_empty()
             || seeds.len() > NODE_ADDRESSES_MAX
-            || !seeds.iter().all(|seed| is_address(seed))
+            || !seeds.iter().all(|seed| is_host_and_port(seed))
         {
             return Err(JoinTokenError::NoSeeds);
         }

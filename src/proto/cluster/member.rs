@@ -32,7 +32,7 @@ use crate::cluster::member::message::{Goodbye, GossipRecord, IgnoreReason, Statu
 use crate::cluster::member::view::{ConnectionState, PeerState, Status, ViewInputs};
 use crate::cluster::time::ClockReportFilter;
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{QUEUED_MEMBER_MESSAGES_MAX, SWIM_PACKET_BYTES};
+use ringfort_base::limits::{QUEUED_MEMBER_MESSAGES_MAX, SWIM_PACKET_BYTES_MAX};
 use ringfort_base::time::millis;
 
 mod clock;
@@ -70,11 +70,11 @@ const GOODBYE_INTERVAL: Duration = Duration::from_millis(100);
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many peers are asked for an indirect probe.
-const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
+const INDIRECT_PROBE_PEERS: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 /// How many times one membership update is gossiped. This is far more than an update needs to reach
 /// every node, even in the largest cluster.
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(10).unwrap();
-const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
+const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES_MAX).unwrap();
 /// How often pending updates are gossiped between probes.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 /// The wall clock counts as stepped only if it deviates from the expected time by more than this.
@@ -154,7 +154,7 @@ pub struct Membership {
     /// The local health score. 0 is healthy, and lags of the event loop raise it.
     health_score: u8,
     /// When the score next improves by a point.
-    next_recovery_ms: u64,
+    next_health_recovery_ms: u64,
     /// How many probe intervals to skip before the next probe.
     probes_to_skip: u8,
     next_tick_ms: u64,
@@ -200,7 +200,7 @@ impl Membership {
             clock_read_at_ms: now_ms,
             effects: VecDeque::new(),
             health_score: 0,
-            next_recovery_ms: now_ms,
+            next_health_recovery_ms: now_ms,
             probes_to_skip: 0,
             next_tick_ms: now_ms.saturating_add(millis(TICK_INTERVAL)),
             next_goodbye_ms: None,
@@ -252,7 +252,7 @@ impl Membership {
         if let Some(identity) = identity {
             self.remove_identity(identity, true);
         }
-        self.flush(now_ms);
+        self.flush_swim_output(now_ms);
     }
 
     /// Handles a gossip message from an authenticated node. An error says why the message was
@@ -302,7 +302,7 @@ impl Membership {
                 .handle_data(packet, &mut self.swim_output)
                 .map_err(|_error| IgnoreReason::Refused);
         }
-        self.flush(now_ms);
+        self.flush_swim_output(now_ms);
         result
     }
 
@@ -324,7 +324,7 @@ impl Membership {
 
         if now_ms >= self.next_tick_ms {
             self.next_tick_ms = now_ms.saturating_add(millis(TICK_INTERVAL));
-            if self.health_score > 0 && now_ms >= self.next_recovery_ms {
+            if self.health_score > 0 && now_ms >= self.next_health_recovery_ms {
                 self.set_health_score(self.health_score - 1, now_ms);
             }
         }
@@ -332,7 +332,7 @@ impl Membership {
         self.clear_overdue_suspicions(now_ms);
         self.announce_to_silent_peers(now_ms);
         self.send_goodbye_if_due(now_ms);
-        self.flush(now_ms);
+        self.flush_swim_output(now_ms);
     }
 
     fn handle_timer(&mut self, timer: Timer<SwimIdentity>, now_ms: u64) {
@@ -452,7 +452,7 @@ impl Membership {
         if is_urgent {
             self.broadcast_record(now_ms);
         }
-        self.flush(now_ms);
+        self.flush_swim_output(now_ms);
     }
 
     /// Advances the wall time in this node's record to the present. The field must be current in
@@ -476,7 +476,7 @@ impl Membership {
         self.local_record.seq += 1;
         self.next_goodbye_ms = Some(now_ms);
         self.send_goodbye_if_due(now_ms);
-        self.flush(now_ms);
+        self.flush_swim_output(now_ms);
     }
 
     /// Repeats the goodbye to every peer. The leave function of `foca` is not used, because it
@@ -541,7 +541,7 @@ impl Membership {
 
     fn set_health_score(&mut self, health_score: u8, now_ms: u64) {
         self.health_score = health_score;
-        self.next_recovery_ms = now_ms.saturating_add(millis(HEALTH_RECOVERY_INTERVAL));
+        self.next_health_recovery_ms = now_ms.saturating_add(millis(HEALTH_RECOVERY_INTERVAL));
         self.probes_to_skip = self.probes_to_skip.min(health_score);
         // This cannot fail: `foca` rejects only a change of its timer periods, which are constant.
         let _infallible: Result<(), _> = self.swim.set_config(swim_config(health_score));
@@ -676,7 +676,7 @@ impl Membership {
     }
 
     /// Schedules the timers and sends the packets that `foca` has emitted, then updates the view.
-    fn flush(&mut self, now_ms: u64) {
+    fn flush_swim_output(&mut self, now_ms: u64) {
         // Once there are updates to gossip, resume the gossip timer on its original schedule.
         if self.swim.updates_backlog() > 0
             && let Some((timer, fired_ms)) = self.paused_gossip.take()
@@ -696,14 +696,14 @@ impl Membership {
 
     /// Derives the view of each peer from the state of `foca` and the peer's last record.
     fn update_view(&mut self, now_ms: u64) {
-        let states: BTreeMap<NodeId, (SwimIdentity, State)> = self
+        let swim_states: BTreeMap<NodeId, (SwimIdentity, State)> = self
             .swim
             .iter_membership_state()
             .map(|member| (member.id().node, (*member.id(), member.state())))
             .collect();
 
         for (node, peer) in &mut self.peers {
-            let swim_state = states.get(node).copied();
+            let swim_state = swim_states.get(node).copied();
             let record = peer
                 .record
                 .as_ref()
@@ -738,7 +738,7 @@ fn swim_config(health_score: u8) -> Config {
     Config {
         probe_period: PROBE_INTERVAL,
         probe_rtt: PROBE_TIMEOUT,
-        num_indirect_probes: INDIRECT_PROBES,
+        num_indirect_probes: INDIRECT_PROBE_PEERS,
         max_transmissions: TRANSMISSIONS_MAX,
         suspect_to_down_after: SUSPICION_TIMEOUT * (1 + u32::from(health_score)),
         // Keep the entry of a dead node for ever, so that a peer's gossip cannot revive an old
@@ -750,6 +750,6 @@ fn swim_config(health_score: u8) -> Config {
         // `announce_to_silent_peers` replaces this feature, and works even when `foca` knows no
         // members.
         periodic_announce_to_down_members: None,
-        periodic_gossip: periodic(GOSSIP_INTERVAL, INDIRECT_PROBES),
+        periodic_gossip: periodic(GOSSIP_INTERVAL, INDIRECT_PROBE_PEERS),
     }
 }

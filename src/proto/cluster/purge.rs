@@ -57,7 +57,7 @@ pub enum PurgeEligibility {
     /// because of a wrong clock.
     Deleted { written_ms: u64 },
     /// All the object's values count as deleted from this wall time on.
-    Expires { at_ms: u64 },
+    EligibleFrom { at_ms: u64 },
 }
 
 impl PurgeEligibility {
@@ -78,7 +78,7 @@ impl PurgeEligibility {
         }
 
         Some(match latest_expiry_ms {
-            Some(latest_expiry_ms) => Self::Expires {
+            Some(latest_expiry_ms) => Self::EligibleFrom {
                 at_ms: latest_expiry_ms.saturating_add(EXPIRED_MARGIN_MS),
             },
             None => Self::Deleted {
@@ -97,9 +97,9 @@ impl PurgeEligibility {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgeFloor {
     current: u64,
-    /// The minimum floor for an incoming copy of a key that this node holds. It lags behind
-    /// `current` from the agreement to a purge until that purge first removes a tombstone on this
-    /// node. See `refuses` for the reason.
+    /// The minimum floor for an incoming copy of a key that this node holds. Agreeing to a purge
+    /// raises only `current`. This field catches up when the purge first removes a tombstone on
+    /// this node. See `refuses` for the reason.
     enforced: u64,
 }
 
@@ -118,7 +118,7 @@ impl PurgeFloor {
 
     /// Adopts `new_floor` if it is higher. It then applies to all keys at once, because the purge
     /// that proposed it may already have removed tombstones. Returns whether the floor rose.
-    pub fn raise(&mut self, new_floor: u64) -> bool {
+    pub fn raise_and_enforce(&mut self, new_floor: u64) -> bool {
         let is_higher = self.agree_to(new_floor);
         if is_higher {
             self.enforce();
@@ -143,11 +143,11 @@ impl PurgeFloor {
     ///
     /// A copy with an outdated floor is refused, with one exception. If this node holds the key, it
     /// accepts the previous floor until the purge first removes a tombstone here.
-    /// - This is safe until then, because the local object still records any deletion. An object
-    ///   that is recreated after its removal does not.
+    /// - This is safe, because until then the local tombstone supersedes the stale copy. Once the
+    ///   tombstone is removed, nothing records the deletion.
     /// - Without the exception, one frequently written key could block every purge of its
-    ///   partition. Each refusal would teach the sender the new floor too early, and the sender
-    ///   would then refuse the purge.
+    ///   partition. A refusal would make the sender adopt the new floor before the purge's request
+    ///   arrives. The sender would then refuse that request, which proposes no higher floor.
     pub fn refuses(self, floor_at_read: u64, holds_key: bool) -> bool {
         let floor = if holds_key {
             self.enforced
@@ -182,16 +182,16 @@ pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> 
         && !object
             .dedup_records
             .iter()
-            .any(|op| dedup_clock.still_deduplicates(op))
+            .any(|record| dedup_clock.still_deduplicates(record))
 }
 
 /// Whether a Paxos proposal may still be running on `cell`, the Paxos state of a strongly
 /// consistent key. Such a cell must not be purged, although it looks like a tombstone during the
 /// key's first write.
 ///
-/// Purging the cell would raise the partition's highest purged timestamp to a recent time. That
-/// timestamp acts as the Paxos promise of every key without a cell. First writes that are still
-/// running in the partition could then not tell whether they took effect.
+/// Each partition stores the highest timestamp that it has purged, and uses it as the Paxos promise
+/// of every key without a cell. Purging a recent cell could raise that promise above the ballots of
+/// first writes that are still running in the partition. Their outcome would then be unknown.
 pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()
@@ -327,8 +327,9 @@ impl<K: Clone> Purge<K> {
     }
 
     /// Handles a member's refusal of a request. Before the removal phase, this aborts the purge. A
-    /// refused removal is not retried, because the member has lost its floor or moved to another
-    /// epoch, and would refuse again. Retries would only delay the partition's next purge.
+    /// refused removal is not retried, because the usual causes persist: the member is in another
+    /// epoch, or no longer has the floor that it agreed to (for example, after losing its disk).
+    /// Retries would only delay the partition's next purge.
     pub fn handle_refusal(&mut self, from: NodeId) {
         match self.phase {
             PurgePhase::Removing => self.handle_removed(from),
@@ -645,7 +646,7 @@ mod tests {
             &object(vec![sibling(value(), Some(wall_ms))], vec![]),
             (
                 false,
-                Some(PurgeEligibility::Expires {
+                Some(PurgeEligibility::EligibleFrom {
                     at_ms: wall_ms + EXPIRED_MARGIN_MS,
                 }),
             ),
@@ -655,7 +656,10 @@ mod tests {
                 vec![sibling(value(), Some(wall_ms - EXPIRED_MARGIN_MS))],
                 vec![],
             ),
-            (true, Some(PurgeEligibility::Expires { at_ms: wall_ms })),
+            (
+                true,
+                Some(PurgeEligibility::EligibleFrom { at_ms: wall_ms }),
+            ),
         );
         check(
             &object(

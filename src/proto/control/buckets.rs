@@ -315,8 +315,8 @@ impl State {
     /// waits until enough nodes are in sync for every bucket's quorums, so removing a bucket can
     /// unblock it.
     fn advance_layout_after_bucket_removal(&mut self) {
-        let replications = self.all_bucket_quorums();
-        self.layout.advance_transitions(&replications);
+        let bucket_quorums = self.all_bucket_quorums();
+        self.layout.advance_transitions(&bucket_quorums);
         self.reconcile_layout();
     }
 

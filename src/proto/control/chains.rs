@@ -34,7 +34,7 @@ const WRITER_GRACE: Duration = Duration::from_mins(2);
 /// clock was set back.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(5);
 /// Increments that together outgrow their base cause a new base, but only above this total size.
-const INCREMENT_BYTES_FREE: u64 = 64 << 20;
+const NEW_BASE_BYTES_MIN: u64 = 64 << 20;
 /// This many increments cause a new base, because a restore needs one request per increment.
 const INCREMENTS_MAX: u64 = 10_000;
 
@@ -129,6 +129,7 @@ pub struct Conditions {
     /// This node's [`Tip::settings_digest`] for the chain's destination. `None` if the node makes
     /// no increments there.
     pub settings_digest: Option<u64>,
+    /// The time between two increments.
     pub interval: Duration,
     pub request_count: u64,
     /// This node's index in the member list. It staggers the nodes' attempts to take over a chain.
@@ -192,7 +193,7 @@ impl Chain {
             ChainStep::ExtendAt(due_ms)
         } else if self.destination == Destination::S3
             && has_same_settings
-            && conditions.is_writer_troubled()
+            && conditions.is_writer_unhealthy()
         {
             ChainStep::ExtendAt(due_ms + (conditions.rank + 1) * TAKEOVER_STAGGER_MS)
         } else {
@@ -207,7 +208,7 @@ impl Chain {
         let is_too_long = self.tip.as_ref().is_some_and(Tip::is_too_long);
         match self.destination {
             Destination::S3 => is_too_long,
-            Destination::Directory if conditions.is_writer_troubled() => {
+            Destination::Directory if conditions.is_writer_unhealthy() => {
                 conditions.now_ms > self.current_at_ms + millis(conditions.interval + WRITER_GRACE)
             }
             Destination::Directory => is_too_long && self.writer == conditions.local_node,
@@ -217,15 +218,15 @@ impl Chain {
 
 impl Tip {
     /// Whether the increments are too many, or together exceed both the base and
-    /// `INCREMENT_BYTES_FREE`.
+    /// `NEW_BASE_BYTES_MIN`.
     pub fn is_too_long(&self) -> bool {
-        self.increment_bytes > self.base_bytes.max(INCREMENT_BYTES_FREE)
+        self.increment_bytes > self.base_bytes.max(NEW_BASE_BYTES_MIN)
             || self.increment_count >= INCREMENTS_MAX
     }
 }
 
 impl Conditions {
-    fn is_writer_troubled(&self) -> bool {
+    fn is_writer_unhealthy(&self) -> bool {
         !self.is_writer_up || self.is_writer_failing
     }
 }
@@ -284,7 +285,7 @@ impl State {
                 histories
                     .entry(destination)
                     .or_default()
-                    .record_begin(at_ms);
+                    .record_chain_start(at_ms);
                 Ok(Applied::Created)
             }
             ChainCommand::Advance { id, chain } => {

@@ -41,7 +41,7 @@ impl Credential {
     }
 
     /// Whether the credential still allows everything that it allowed when the request began.
-    pub fn is_valid(&self, state: &State, now_ms: u64) -> bool {
+    pub fn still_grants_initial_scopes(&self, state: &State, now_ms: u64) -> bool {
         self.scopes(state, now_ms)
             .is_some_and(|current_scopes| match self {
                 Self::Token(_) | Self::Device(_) => true,

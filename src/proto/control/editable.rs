@@ -55,7 +55,7 @@ impl State {
     /// Returns an opaque tag that changes if the resource is removed and created again. A form in
     /// the web console carries the tag to detect that case. The tag of a server or a setting never
     /// changes.
-    pub fn identity_tag(&self, kind: Editable, name: &str) -> String {
+    pub fn resource_generation_tag(&self, kind: Editable, name: &str) -> String {
         self.hmac_of_digest(kind, name, self.identity_digest(kind, name))
     }
 

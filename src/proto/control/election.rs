@@ -348,7 +348,7 @@ mod tests {
             let mut second_timer = new_timer(2);
             let mut tie_broken_ms = None;
             for now_ms in LEASE_MS..20 * LEASE_MS {
-                let timed_out = (
+                let have_timed_out = (
                     first_timer
                         .tick(now_ms, &three_voters(), random())
                         .is_some(),
@@ -356,7 +356,7 @@ mod tests {
                         .tick(now_ms, &three_voters(), random())
                         .is_some(),
                 );
-                if timed_out.0 != timed_out.1 {
+                if have_timed_out.0 != have_timed_out.1 {
                     tie_broken_ms = Some(now_ms);
                     break;
                 }

@@ -411,7 +411,7 @@ mod tests {
             .iter()
             .map(|byte| PublicKey::Ed25519(vec![*byte]))
             .collect();
-        let read = read_patterns
+        let parsed_patterns = read_patterns
             .iter()
             .map(|text| Pattern::parse(text).unwrap())
             .collect();
@@ -419,7 +419,7 @@ mod tests {
             name: name.to_owned(),
             definition: FleetDefinition {
                 public_keys,
-                read_patterns: read,
+                read_patterns: parsed_patterns,
                 write_patterns: Vec::new(),
                 requests_per_second: 9,
             },

@@ -52,8 +52,8 @@ impl Command {
         ) {
             FormatLevel::FOUR
         } else if matches!(self, Self::Audited { .. }) {
-            // `OLDEST` is the lowest supported level. A cluster that has not yet been migrated to
-            // it may still have a peer with an older release, which would refuse this command.
+            // Require `OLDEST` instead of level 0: a cluster that has not yet reached `OLDEST` may
+            // have a member whose release does not know `Audited`.
             FormatLevel::OLDEST
         } else {
             FormatLevel::default()
@@ -62,9 +62,9 @@ impl Command {
 
     /// Returns the new format level if this command, or the command that it wraps, is
     /// `RaiseFormatLevel`.
-    pub fn raised_format(&self) -> Option<&StoredLevel> {
-        if let Self::RaiseFormatLevel(format) = self.innermost() {
-            Some(format)
+    pub fn proposed_level(&self) -> Option<&StoredLevel> {
+        if let Self::RaiseFormatLevel(new_level) = self.innermost() {
+            Some(new_level)
         } else {
             None
         }
@@ -76,7 +76,7 @@ impl State {
         self.sections
             .format
             .as_ref()
-            .map(|format| format.level)
+            .map(|stored_level| stored_level.level)
             .unwrap_or_default()
     }
 
@@ -90,14 +90,14 @@ impl State {
                 .is_some_and(|member| FormatLevel::of_release(&member.release) >= level)
     }
 
-    /// Fails if any machine runs a release that is too old for `format`, or could roll back to such
-    /// a release.
-    pub fn check_may_raise_level(&self, format: &StoredLevel) -> Result<(), Refused> {
-        let is_too_old = |release_name: &str| release::is_newer(&format.release, release_name);
+    /// Fails if any machine runs a release that is too old for `new_level`, or could roll back to
+    /// such a release.
+    pub fn check_may_raise_level(&self, new_level: &StoredLevel) -> Result<(), Refused> {
+        let is_too_old = |release_name: &str| release::is_newer(&new_level.release, release_name);
         let refuse = |reason: String| {
             Err(Refused::FormatLevel(format!(
                 "this needs release {}, but {reason}",
-                format.release
+                new_level.release
             )))
         };
 
@@ -134,14 +134,14 @@ impl State {
         }
     }
 
-    pub(super) fn raise_level(&mut self, format: StoredLevel) -> Result<Applied, Refused> {
-        if format.level <= self.level() {
+    pub(super) fn raise_level(&mut self, new_level: StoredLevel) -> Result<Applied, Refused> {
+        if new_level.level <= self.level() {
             return Ok(Applied::Unchanged);
         }
-        self.check_may_raise_level(&format)?;
+        self.check_may_raise_level(&new_level)?;
 
         let old_level = self.level();
-        self.sections.format = Some(format);
+        self.sections.format = Some(new_level);
         migrate::after_level_raise(self, old_level);
         Ok(Applied::Changed)
     }

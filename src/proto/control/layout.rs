@@ -261,7 +261,7 @@ impl State {
     /// Brings the layout, the staged plan and the member states up to date after a command. It is
     /// idempotent.
     pub(super) fn reconcile_layout(&mut self) {
-        self.drop_old_quorums();
+        self.drop_previous_replication();
         self.continue_without_lost_nodes();
         self.apply_replacements();
         if self.layout_commit == LayoutCommit::Auto {
@@ -271,12 +271,12 @@ impl State {
         self.refresh_staged_plan();
         self.update_member_states();
         // Continuing without lost nodes may have completed a change of a bucket's `n`, `r` or `w`.
-        self.drop_old_quorums();
+        self.drop_previous_replication();
     }
 
     /// After a bucket's `n`, `r` or `w` changes, its previous values stay in use during a
     /// transition. This drops the previous values of each bucket whose transition is complete.
-    fn drop_old_quorums(&mut self) {
+    fn drop_previous_replication(&mut self) {
         let changing_buckets = self
             .buckets
             .iter()

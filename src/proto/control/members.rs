@@ -14,7 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::applied::Applied;
-use crate::cluster::address::{NODE_ADDRESS_BYTES_MAX, is_address};
+use crate::cluster::address::{NODE_ADDRESS_BYTES_MAX, is_host_and_port};
 use crate::cluster::ring::layout::{Candidate, Layout};
 use crate::control::access::{check_name, check_node_name};
 use crate::control::part::{Drain, HandoffPause, NodeDeparture};
@@ -648,7 +648,7 @@ fn check_announced_fields(
     if addresses.len() > NODE_ADDRESSES_MAX {
         return refuse(format!("a node has at most {NODE_ADDRESSES_MAX} addresses"));
     }
-    if !addresses.iter().all(|address| is_address(address)) {
+    if !addresses.iter().all(|address| is_host_and_port(address)) {
         return refuse(format!(
             "an address of a node is host:port with at most {NODE_ADDRESS_BYTES_MAX} characters"
         ));

@@ -53,23 +53,16 @@ impl State {
 }
 
 impl AdminOperations {
-    pub(super) fn apply_audit_entry(
-        &mut self,
-        AuditEntry {
-            record,
-            author: actor,
-            ..
-        }: &AuditEntry,
-    ) {
+    pub(super) fn apply_audit_entry(&mut self, AuditEntry { record, author, .. }: &AuditEntry) {
         if record.action == AuditAction::CheckRelease {
-            self.verified_release = record.detail.clone().map(|release| (release, actor.at_ms));
+            self.verified_release = record.detail.clone().map(|release| (release, author.at_ms));
         } else if [AuditAction::CancelRelease, AuditAction::BeginUpdate].contains(&record.action) {
             self.verified_release = None;
         } else if record.action == AuditAction::RestartNode
             && let Some(node) = record.node
-            && self.may_restart(node, actor.at_ms)
+            && self.may_restart(node, author.at_ms)
         {
-            self.last_restart = Some((node, actor.at_ms));
+            self.last_restart = Some((node, author.at_ms));
         }
     }
 
@@ -78,11 +71,7 @@ impl AdminOperations {
         entry: &AuditEntry,
         invites: &BTreeMap<u64, Invite>,
     ) {
-        let AuditEntry {
-            record,
-            author: actor,
-            ..
-        } = entry;
+        let AuditEntry { record, author, .. } = entry;
         self.invite_issuers.retain(|id, _| invites.contains_key(id));
         if let Some(Detail::Invite {
             reference,
@@ -93,15 +82,15 @@ impl AdminOperations {
                 .find(|id_and_invite| invite_reference(id_and_invite.1) == *reference)
         {
             let issuer = IssuingAdmin {
-                name: actor.name.clone(),
-                via: actor.via,
+                name: author.name.clone(),
+                via: author.via,
                 fingerprint: fingerprint.clone(),
             };
             self.invite_issuers.insert(*id, issuer);
         }
 
         if record.action == AuditAction::Grant && record.resources == [Resource::SITE] {
-            self.site_invite_issuer = Some((actor.via, actor.name.clone()));
+            self.site_invite_issuer = Some((author.via, author.name.clone()));
         } else if entry.outcome == AuditOutcome::Removed {
             // Forget an issuer that is removed. Otherwise a new token or user of the same name
             // would make the invite valid again.

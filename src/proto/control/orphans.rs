@@ -105,13 +105,13 @@ fn infer_kind(object: &Object) -> Option<Kind> {
     // A `register` bucket stores each value as a `RegisterRow`. Any user data with a field named
     // `fence` could parse as that type, so also require the parsed row to re-encode to the same
     // bytes.
-    let round_trips =
+    let reencodes_to_value =
         |row: register::RegisterRow| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
     Some(if files::FileMetadata::decode(value).is_ok() {
         Kind::File
     } else if queue::row::QueueRow::decode(value).is_some() {
         Kind::Queue
-    } else if serde_json::from_slice(value).is_ok_and(round_trips) {
+    } else if serde_json::from_slice(value).is_ok_and(reencodes_to_value) {
         Kind::Register
     } else {
         Kind::Strong

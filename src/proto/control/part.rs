@@ -137,7 +137,7 @@ impl State {
     /// Counts the partitions that may lose acknowledged writes because of the removed nodes. Nodes
     /// that were removed with `accept_loss` are ignored.
     fn count_partitions_at_risk(&self) -> usize {
-        let is_removed = |node: &&NodeId| {
+        let is_removed_without_accepted_loss = |node: &&NodeId| {
             self.members
                 .get(node)
                 .is_none_or(|member| member.state == MemberState::Removed)
@@ -148,7 +148,7 @@ impl State {
             .candidates
             .keys()
             .chain(layout.leaving_zones.keys())
-            .filter(is_removed)
+            .filter(is_removed_without_accepted_loss)
             .copied()
             .collect();
 
@@ -250,12 +250,12 @@ impl State {
     /// Marks `old` as leaving, provided that it differs from `new` and another member can own its
     /// data.
     fn leave_without_successor(&mut self, old: NodeId, new: NodeId) {
-        let has_other_owner = self
+        let has_other_eligible_member = self
             .members
             .iter()
             .any(|(node, member)| *node != old && member.is_staying() && member.weight > 0);
         if let Ok(member) = self.member_mut(old)
-            && has_other_owner
+            && has_other_eligible_member
             && old != new
         {
             member.set_state(MemberState::Leaving, "another node takes its place");

@@ -25,7 +25,7 @@ const IDS_SKIPPED: u64 = 1000;
 const BUCKET_IDS_SKIPPED: u32 = 1 << 16;
 /// How many feed ids are skipped. A feed is a sink's subscription to one bucket. The lost voters
 /// may have created feeds, whose ids are still in change log entries on disk.
-const SINK_IDS_SKIPPED: u32 = 1000;
+const FEED_IDS_SKIPPED: u32 = 1000;
 
 /// The parameters of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,7 +157,7 @@ impl State {
         self.tasks.raise_tokens_after_recovery();
         self.invalidate_fencing_tokens(|_, _| true);
         if self.sections.sinks.last_feed_id > 0 {
-            self.sections.sinks.last_feed_id += SINK_IDS_SKIPPED;
+            self.sections.sinks.last_feed_id += FEED_IDS_SKIPPED;
         }
     }
 }

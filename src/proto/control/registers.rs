@@ -42,7 +42,7 @@ pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Ref
 ///
 /// `put_sink` also uses this check for sinks, which send changes to external receivers. It skips
 /// the check for a `Strong` bucket, whose changes can go to a sink but not to a second site.
-pub(super) fn check_changes_sendable(name: &str, kind: Kind) -> Result<(), Refused> {
+pub(super) fn check_changes_sendable(bucket_name: &str, kind: Kind) -> Result<(), Refused> {
     let explanation = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),
         Kind::Strong => "no second site can share; send it with a sink",
@@ -51,7 +51,7 @@ pub(super) fn check_changes_sendable(name: &str, kind: Kind) -> Result<(), Refus
         Kind::Queue => "no sink or second site can send; take its jobs with `ringfort queue work`",
     };
     Err(Reason::Invalid.because(format!(
-        "bucket `{name}` is of kind {}, which {explanation}",
+        "bucket `{bucket_name}` is of kind {}, which {explanation}",
         kind.name()
     )))
 }
@@ -69,16 +69,20 @@ fn refused_states_definition(register_definition: &Definition) -> Definition {
 impl State {
     /// Refuses a plain write to a register or a queue, which would bypass the register's fencing
     /// tokens or the queue's job protocol.
-    pub fn check_accepts_plain_writes(&self, name: &str) -> Result<(), Refused> {
-        let explanation = match self.buckets.get(name).map(|bucket| bucket.definition.kind) {
+    pub fn check_accepts_plain_writes(&self, bucket_name: &str) -> Result<(), Refused> {
+        let explanation = match self
+            .buckets
+            .get(bucket_name)
+            .map(|bucket| bucket.definition.kind)
+        {
             Some(Kind::Register) => {
                 format!(
-                    "`{name}` is a register, and only the holder of an id writes it; use /v1/register/{name}/ID"
+                    "`{bucket_name}` is a register, and only the holder of an id writes it; use /v1/register/{bucket_name}/ID"
                 )
             }
             Some(Kind::Queue) => {
                 format!(
-                    "`{name}` is a queue, which takes only jobs; use `ringfort queue` or /v1/queue/{name}"
+                    "`{bucket_name}` is a queue, which takes only jobs; use `ringfort queue` or /v1/queue/{bucket_name}"
                 )
             }
             _ => return Ok(()),
@@ -140,10 +144,10 @@ impl State {
     /// tokens start far above `floor`.
     pub(super) fn raise_fencing_tokens(
         &mut self,
-        name: String,
+        register_name: String,
         floor: u64,
     ) -> Result<Applied, Refused> {
-        let id = self.buckets.get(&name).map(|bucket| bucket.id);
+        let id = self.buckets.get(&register_name).map(|bucket| bucket.id);
         if let Some(id) = id
             && let Some(current_floor) = self.sections.fence_floors.by_register.get_mut(&id)
         {
@@ -153,7 +157,7 @@ impl State {
             self.tasks.sessions.retire_sessions_of_register(id);
             Ok(Applied::Changed)
         } else {
-            Err(Refused::not_found("bucket", name))
+            Err(Refused::not_found("bucket", register_name))
         }
     }
 

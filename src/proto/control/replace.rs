@@ -62,8 +62,8 @@ impl State {
         restore: &UnfinishedRestore,
     ) -> Result<Applied, Refused> {
         let is_current = self.unfinished_restore(&restore.marker).as_ref() == Some(restore);
-        let name = match restore.replaced_bucket() {
-            Some(name) if is_current => name,
+        let bucket_name = match restore.replaced_bucket() {
+            Some(bucket_name) if is_current => bucket_name,
             Some(_) | None => {
                 return Err(
                     Reason::Conflict.because("the restore has changed meanwhile; try again")
@@ -71,14 +71,14 @@ impl State {
             }
         };
 
-        let staging_name = staging_bucket_name(name);
+        let staging_name = staging_bucket_name(bucket_name);
         let (Some(old_bucket), Some(new_bucket)) = (
-            self.buckets.get(name).cloned(),
+            self.buckets.get(bucket_name).cloned(),
             self.buckets.get(&staging_name).cloned(),
         ) else {
             return Err(Reason::Conflict.because("one of the restore's buckets was removed"));
         };
-        self.check_not_linked(name)?;
+        self.check_not_linked(bucket_name)?;
 
         // Move the change log to the new bucket, because the log may hold changes that the bucket's
         // sinks (exports of changes) have not delivered yet.
@@ -95,15 +95,15 @@ impl State {
 
         self.buckets.remove(&restore.marker);
         self.buckets.remove(&staging_name);
-        self.buckets.insert(name.clone(), new_bucket);
+        self.buckets.insert(bucket_name.clone(), new_bucket);
         self.remove_internal_buckets_of(old_bucket.id);
 
         if let Some(floor) = old_fence_floor {
             // The old bucket was a register (a bucket of locks), so invalidate the fencing tokens
             // that it issued. Ignore an error: it only means that the new bucket is not a register.
-            let _raise_result = self.raise_fencing_tokens(name.clone(), floor);
+            let _raise_result = self.raise_fencing_tokens(bucket_name.clone(), floor);
         }
-        self.resend_bucket_to_sinks(name);
+        self.resend_bucket_to_sinks(bucket_name);
         Ok(Applied::Changed)
     }
 }

@@ -173,7 +173,7 @@ impl UnfinishedRestore {
         }
     }
 
-    fn columns(&self) -> Vec<String> {
+    fn to_marker_columns(&self) -> Vec<String> {
         let attempt = self
             .attempt
             .map(|Attempt { node, number }| format!("{node}/{number}"))
@@ -285,7 +285,7 @@ impl State {
         if self.unfinished_restore(&new.marker).as_ref() != Some(old) {
             return Err(Reason::Conflict.because("the restore has changed meanwhile; try again"));
         }
-        self.set_columns(new.marker.clone(), new.columns())
+        self.set_columns(new.marker.clone(), new.to_marker_columns())
     }
 
     /// Decides how a restore may start. `marker` names its marker bucket, `backup_time` is the

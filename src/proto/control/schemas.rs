@@ -304,10 +304,10 @@ impl State {
             return Err(Reason::Conflict.because(explanation));
         }
 
-        let id = partition_by.bucket_id(self.next_bucket_id);
+        let new_bucket_id = partition_by.bucket_id(self.next_bucket_id);
         let applied = self.put_partitioned_bucket(name, definition.clone(), partition_by)?;
         if applied == Applied::Created && !strong_fields.is_empty() {
-            self.add_strong_fields(id, &definition, strong_fields);
+            self.add_strong_fields(new_bucket_id, &definition, strong_fields);
         }
         Ok(applied)
     }

@@ -235,14 +235,14 @@ impl State {
 
     fn store_sink(&mut self, name: String, sink: Sink) -> Applied {
         let feed_ids = |sink: &Sink| sink.feeds.values().map(|feed| feed.id).collect::<Vec<_>>();
-        let old = self.sections.sinks.by_name.insert(name, sink.clone());
-        if old.as_ref().map(feed_ids) != Some(feed_ids(&sink)) {
+        let old_sink = self.sections.sinks.by_name.insert(name, sink.clone());
+        if old_sink.as_ref().map(feed_ids) != Some(feed_ids(&sink)) {
             self.reconcile_change_logs();
         }
 
-        match old {
+        match old_sink {
             None => Applied::Created,
-            Some(old) if old == sink => Applied::Unchanged,
+            Some(old_sink) if old_sink == sink => Applied::Unchanged,
             Some(_) => Applied::Changed,
         }
     }

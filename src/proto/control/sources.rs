@@ -43,7 +43,7 @@ impl State {
             }
             SourceCommand::Remove { name } => {
                 self.source(&name)?;
-                self.change_tasks(TaskCommand::Remove { name: name.clone() })?;
+                self.apply_to_any_task(TaskCommand::Remove { name: name.clone() })?;
                 self.sections.sources.remove(&name);
                 Ok(Applied::Removed)
             }
@@ -116,7 +116,7 @@ impl State {
             fence_floor: 0,
             at_ms,
         };
-        let applied = self.change_tasks(task_command)?;
+        let applied = self.apply_to_any_task(task_command)?;
         match existing_source {
             Some(_) => {}
             None if starts_paused => drop(self.tasks.apply(TaskChange::Pause.into_command(&name))?),
@@ -147,7 +147,7 @@ impl State {
         }
 
         let mut other_sources = self
-            .sources_of(bucket)
+            .sources_writing_to(bucket)
             .filter(|(other_name, _)| *other_name != name);
         if let Some((other_name, _)) =
             other_sources.find(|(_, mode)| is_mirror || *mode == Mode::Mirror)
@@ -169,7 +169,10 @@ impl State {
         Ok(())
     }
 
-    fn sources_of<'s>(&'s self, bucket: &'s str) -> impl Iterator<Item = (&'s String, Mode)> {
+    fn sources_writing_to<'s>(
+        &'s self,
+        bucket: &'s str,
+    ) -> impl Iterator<Item = (&'s String, Mode)> {
         let matching_sources = self
             .sections
             .sources
@@ -200,7 +203,7 @@ impl State {
 
     pub(super) fn check_ttl_allowed(&self, bucket: &str) -> Result<(), Refused> {
         if self
-            .sources_of(bucket)
+            .sources_writing_to(bucket)
             .any(|(_, mode)| mode == Mode::Mirror)
         {
             Err(mirror_ttl_conflict(bucket))
@@ -212,7 +215,7 @@ impl State {
     /// Refuses to remove a bucket that a source fills, because the source's next run would create
     /// the bucket again.
     pub(super) fn check_not_source_target(&self, bucket: &str) -> Result<(), Refused> {
-        let Some((source, _)) = self.sources_of(bucket).next() else {
+        let Some((source_name, _)) = self.sources_writing_to(bucket).next() else {
             return Ok(());
         };
 
@@ -222,7 +225,7 @@ impl State {
             return Ok(());
         }
         Err(Reason::Conflict.because(format!(
-            "source `{source}` fills bucket `{bucket}`; remove the source first"
+            "source `{source_name}` fills bucket `{bucket}`; remove the source first"
         )))
     }
 }

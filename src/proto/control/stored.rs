@@ -66,7 +66,7 @@ const FIRST_BUCKET_SCOPED_BY_NAME: u32 = 13;
 /// The `map` buckets that must have no TTL, because they are shared with a second site. They need
 /// their own section because the stored form of [`Site`] cannot gain a field.
 const SITE_MAPS_WITHOUT_TTL: u32 = 14;
-const FLEET_VOLUMES: u32 = 15;
+const FLEET_WRITE_LIMITS: u32 = 15;
 const APP: u32 = 16;
 const SINK_AUTHORIZATIONS: u32 = 17;
 const TRUST: u32 = 18;
@@ -224,7 +224,7 @@ impl Sections {
             (!maps_without_ttl.is_empty())
                 .then(|| (SITE_MAPS_WITHOUT_TTL, postcard::to_vec(maps_without_ttl))),
             (!fleet_write_limits.is_empty())
-                .then(|| (FLEET_VOLUMES, postcard::to_vec(fleet_write_limits))),
+                .then(|| (FLEET_WRITE_LIMITS, postcard::to_vec(fleet_write_limits))),
             (app.revision > 0).then(|| (APP, postcard::to_vec(app))),
             (!sink_authorizations.is_empty())
                 .then(|| (SINK_AUTHORIZATIONS, postcard::to_vec(sink_authorizations))),
@@ -294,7 +294,7 @@ impl Sections {
                     sections.first_bucket_scoped_by_name = Some(decode_exact(bytes)?)
                 }
                 SITE_MAPS_WITHOUT_TTL => sections.site.buckets_without_ttl = decode_exact(bytes)?,
-                FLEET_VOLUMES => sections.fleet_write_limits = decode_exact(bytes)?,
+                FLEET_WRITE_LIMITS => sections.fleet_write_limits = decode_exact(bytes)?,
                 APP => sections.app = decode_exact(bytes)?,
                 SINK_AUTHORIZATIONS => sections.sink_authorizations = decode_exact(bytes)?,
                 TRUST => sections.trust = decode_exact(bytes)?,

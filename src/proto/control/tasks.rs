@@ -13,12 +13,12 @@ use ringfort_base::limits::LEDGER_TTL_MS;
 impl State {
     pub(super) fn apply_to_tasks(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
         self.check_not_source_task(&command)?;
-        self.change_tasks(command)
+        self.apply_to_any_task(command)
     }
 
     /// Like [`Self::apply_to_tasks`], but may also define or remove a task that belongs to a source
     /// (a scheduled import).
-    pub(super) fn change_tasks(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
+    pub(super) fn apply_to_any_task(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
         let mut tasks = Tasks::clone(&self.tasks);
         if !tasks.was_ever_used() {
             migrate::check_tasks_supported(self)?;

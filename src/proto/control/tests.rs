@@ -380,13 +380,16 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
         created_ms: 7,
         ..user(&[Scope::Data], "old")
     };
-    let name = || "ann".to_owned();
+    let user_name = || "ann".to_owned();
     assert_eq!(
-        state.apply(Command::PutUser { name: name(), user }),
+        state.apply(Command::PutUser {
+            name: user_name(),
+            user
+        }),
         Ok(Applied::Created)
     );
     let session = || Session {
-        user: name(),
+        user: user_name(),
         created_ms: 1,
         expires_ms: 9,
     };
@@ -397,7 +400,7 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
     };
     assert_eq!(state.apply(sign_in(1)), Ok(Applied::Created));
     let set_password = Command::SetPassword {
-        name: name(),
+        name: user_name(),
         password_hash: "new".into(),
     };
     assert_eq!(state.apply(set_password.clone()), Ok(Applied::Changed));
@@ -409,7 +412,7 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
     );
     let user_not_found = || Refused::NotFound {
         what: "user".into(),
-        name: name(),
+        name: user_name(),
     };
     assert_eq!(state.apply(sign_in(2)), Err(user_not_found()));
     let change_password = |verified_hash: &str, key_byte| Command::ChangePassword {
@@ -445,7 +448,7 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
     );
     // Setting a password does not recreate a user who was removed meanwhile.
     assert_eq!(
-        state.apply(Command::RemoveUser { name: name() }),
+        state.apply(Command::RemoveUser { name: user_name() }),
         Ok(Applied::Removed)
     );
     assert_eq!(state.apply(set_password), Err(user_not_found()));
@@ -478,11 +481,11 @@ fn changing_password_and_scopes_preserves_the_users_creation_time() {
 #[test]
 fn routine_changes_evict_no_entries_from_the_access_audit_log() {
     let mut state = one_node_cluster();
-    let name = || "ann".to_owned();
+    let user_name = || "ann".to_owned();
     let token = data_token();
     let access_commands = [
         Command::AddFirstUser {
-            name: name(),
+            name: user_name(),
             user: user(&[Scope::Admin], "x"),
         },
         put_user("bob", user(&[Scope::Data], "x")),
@@ -508,7 +511,7 @@ fn routine_changes_evict_no_entries_from_the_access_audit_log() {
     // actions on their own account, and audit-only commands.
     for round in 0..AUDIT_ENTRIES_MAX as u64 / 5 + 20 {
         let ann_session = Session {
-            user: name(),
+            user: user_name(),
             created_ms: round,
             expires_ms: round + 9,
         };

@@ -46,8 +46,8 @@ impl State {
                 "there is no {resource_kind} `{name}`, so `{area}` opens nothing until you make it"
             )
         };
-        let missing_scope_warning = |need: Need, scope_description: &str| {
-            (!need.is_met_by(scopes))
+        let missing_scope_warning = |permission: Need, scope_description: &str| {
+            (!permission.is_met_by(scopes))
                 .then(|| format!("`{area}` opens nothing without {scope_description}"))
         };
 

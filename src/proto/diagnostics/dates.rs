@@ -25,6 +25,6 @@ pub fn latest_plausible_ms(now_ms: u64) -> Option<u64> {
 
 /// Whether `at_ms` is so far after `now_ms` that it must come from a clock that was ahead. Always
 /// false if `now_ms` itself is implausibly early.
-pub fn is_future(at_ms: u64, now_ms: u64) -> bool {
+pub fn is_too_far_ahead(at_ms: u64, now_ms: u64) -> bool {
     latest_plausible_ms(now_ms).is_some_and(|latest_ms| at_ms > latest_ms)
 }

@@ -20,8 +20,8 @@ pub struct AlarmFacts {
     /// if the fleet was removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limiting_fleet: Option<Resource>,
-    /// When each of the alarm's causes began, in milliseconds since 1970. A cause can begin long
-    /// after the alarm was raised.
+    /// When each of the alarm's causes began, in milliseconds since 1970. An alarm that is already
+    /// active can gain further causes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub onsets_ms: Vec<u64>,
     /// The name of the machine, if a machine has raised the alarm about itself.

@@ -20,7 +20,7 @@ pub const TABLE_BYTES_MAX: usize = 240 * 1024;
 /// The maximum size of a table as a client sends it, including white space.
 pub const UPLOAD_BYTES_MAX: usize = 1024 * 1024;
 const FIELD_BYTES_MAX: usize = 1024;
-const EXAMPLE: &str = r#"{"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
+const EXAMPLE_TABLE: &str = r#"{"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -36,6 +36,7 @@ pub enum Target {
     Value { bucket: String, key: Vec<u8> },
 }
 
+/// A validated [`RoutingTable`], with its rules indexed by path.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Table {
     pub rules: Vec<Rule>,
@@ -58,7 +59,7 @@ pub struct RoutingTable<'t> {
 /// Why a text is not a routing table. Rules are numbered from 1.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
-    #[error("{0}; a table is {EXAMPLE}")]
+    #[error("{0}; a table is {EXAMPLE_TABLE}")]
     Malformed(#[source] serde_json::Error),
     #[error("rule {number}: {}", text_without_position(.source))]
     MalformedRule {

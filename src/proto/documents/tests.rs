@@ -75,8 +75,8 @@ let documents_before = documents.clone();
             let new_history: Vec<_> = (0..=documents.sealed_until_ms).map(|ms| version_in_force(&documents, ms)).collect();
             prop_assert!(new_history.starts_with(&history));
             history = new_history;
-            let versions_needing_body = documents.all.values().flat_map(|document| document.version_in_force(documents.sealed_until_ms).into_iter().chain(document.staged_versions(documents.sealed_until_ms)));
-            prop_assert!(versions_needing_body.into_iter().all(|version| version.body().is_some()));
+            let current_and_staged = documents.all.values().flat_map(|document| document.version_in_force(documents.sealed_until_ms).into_iter().chain(document.staged_versions(documents.sealed_until_ms)));
+            prop_assert!(current_and_staged.into_iter().all(|version| version.body().is_some()));
         }
     }
 }

@@ -42,7 +42,7 @@ fn receive_empty_response() -> HubCommand {
     }
 }
 
-fn decide(id: &str, status: RequestStatus) -> HubCommand {
+fn decide_request(id: &str, status: RequestStatus) -> HubCommand {
     HubCommand::Decide {
         id: id.to_owned(),
         status,
@@ -111,7 +111,7 @@ fn a_declined_request_stays_declined_and_a_withdrawn_one_reopens() {
     assert!(state.open_request(1).is_some());
     assert_eq!(state.open_request(REQUEST_LIFETIME_MS), None);
 
-    state.apply(decide("a", RequestStatus::Declined));
+    state.apply(decide_request("a", RequestStatus::Declined));
     state.apply(receive_empty_response());
     state.apply(receive_request("a", 2));
     assert_eq!(state.open_request(2), None);
@@ -141,7 +141,7 @@ fn a_request_that_is_both_sent_and_declined_ends_as_sent() {
         let mut state = HubState::default();
         state.apply(receive_request("a", 0));
         for status in decisions {
-            state.apply(decide("a", status));
+            state.apply(decide_request("a", status));
         }
         assert_eq!(state.requests[0].status, RequestStatus::Sent);
     }
@@ -225,7 +225,7 @@ fn the_encoding_of_hub_commands_and_state_is_stable() {
     let commands = [
         receive_offer("1", 5),
         receive_request("r", 6),
-        decide("r", RequestStatus::Declined),
+        decide_request("r", RequestStatus::Declined),
     ]
     .map(Command::Hub);
     let sha256_hex = "07".repeat(32);

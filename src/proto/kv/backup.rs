@@ -133,7 +133,7 @@ impl<Dir> Schedule<Dir> {
     }
 
     /// The number of backups that are retained if all are made on schedule.
-    pub fn scheduled_count(&self) -> usize {
+    pub fn expected_backup_count(&self) -> usize {
         let intervals = millis(self.retention_span).div_ceil(millis(self.interval).max(1));
         let count = usize::try_from(intervals)
             .unwrap_or(usize::MAX)

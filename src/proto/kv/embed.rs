@@ -14,7 +14,7 @@ pub const NUMBER_BYTES_MAX: usize = 100;
 /// three. Negative exponents are limited too, because PostgreSQL rejects a number like `1e-99999`.
 const EXPONENT_DIGITS_MAX: usize = 3;
 /// `serde_json` treats an object key with this prefix as an internal marker.
-const RESERVED_PREFIX: &str = "$serde_json::private::";
+const SERDE_MARKER_PREFIX: &str = "$serde_json::private::";
 
 #[derive(Debug, Clone, Copy)]
 pub enum JsonPortability<'b> {
@@ -23,6 +23,7 @@ pub enum JsonPortability<'b> {
     /// Valid JSON that some parsers reject. Examples are deep nesting, a number beyond the range of
     /// a double, and an unpaired surrogate.
     NotPortable,
+    /// Not valid JSON.
     Invalid,
 }
 
@@ -97,11 +98,10 @@ fn is_portable(json: &str) -> bool {
                 true
             }
             text if text.starts_with('"') && !text.contains("\\u") => {
-                !text.contains(RESERVED_PREFIX)
+                !text.contains(SERDE_MARKER_PREFIX)
             }
-            text if text.starts_with('"') => {
-                serde_json::from_str(text).is_ok_and(|text: String| !text.contains(RESERVED_PREFIX))
-            }
+            text if text.starts_with('"') => serde_json::from_str(text)
+                .is_ok_and(|text: String| !text.contains(SERDE_MARKER_PREFIX)),
             number => is_portable_number(number),
         };
         if !is_within_limits {

@@ -74,7 +74,7 @@ pub struct WriteForwarder {
 impl WriteForwarder {
     /// `owners` is in order of preference.
     pub fn new(owners: Vec<NodeId>, now_ms: u64, deadline_ms: u64) -> Self {
-        let mut forward = Self {
+        let mut forwarder = Self {
             owners,
             tried_owner_count: 0,
             may_be_applied: false,
@@ -88,8 +88,8 @@ impl WriteForwarder {
             is_at_most_once: false,
         };
 
-        forward.try_next_owner(now_ms);
-        forward
+        forwarder.try_next_owner(now_ms);
+        forwarder
     }
 
     /// Ensures that at most one owner applies the write. The next owner is tried only if no earlier
@@ -198,97 +198,109 @@ mod tests {
 
     #[test]
     fn a_silent_owner_times_out_with_an_unknown_result() {
-        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
-        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(OWNER_A)));
-        forward.handle_timeout(RECEIPT_TIMEOUT_MS - 1);
-        assert_eq!(forward.poll_effect(), None);
-        forward.handle_timeout(RECEIPT_TIMEOUT_MS);
-        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(OWNER_B)));
-        forward.handle(OWNER_A, Input::Declined, 110);
-        assert_eq!(forward.poll_effect(), None, "it was given up");
-        forward.handle(OWNER_B, Input::Declined, 120);
+        let mut forwarder = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
         assert_eq!(
-            forward.poll_effect(),
+            forwarder.poll_effect(),
+            Some(ForwardEffect::SendTo(OWNER_A))
+        );
+        forwarder.handle_timeout(RECEIPT_TIMEOUT_MS - 1);
+        assert_eq!(forwarder.poll_effect(), None);
+        forwarder.handle_timeout(RECEIPT_TIMEOUT_MS);
+        assert_eq!(
+            forwarder.poll_effect(),
+            Some(ForwardEffect::SendTo(OWNER_B))
+        );
+        forwarder.handle(OWNER_A, Input::Declined, 110);
+        assert_eq!(forwarder.poll_effect(), None, "it was given up");
+        forwarder.handle(OWNER_B, Input::Declined, 120);
+        assert_eq!(
+            forwarder.poll_effect(),
             None,
             "the result of A may still come"
         );
-        forward.handle_timeout(1000);
-        assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
-        assert_eq!(forward.poll_timeout(), None);
+        forwarder.handle_timeout(1000);
+        assert_eq!(forwarder.poll_effect(), Some(GIVE_UP_UNKNOWN));
+        assert_eq!(forwarder.poll_timeout(), None);
     }
 
     #[test]
     fn a_slow_owner_gets_two_seconds_if_no_other_owner_is_left() {
-        let overdue_forward = || {
-            let mut forward = WriteForwarder::new(vec![OWNER_A], 0, 10_000);
-            assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(OWNER_A)));
-            forward.handle_timeout(RECEIPT_TIMEOUT_MS);
+        let overdue_forwarder = || {
+            let mut forwarder = WriteForwarder::new(vec![OWNER_A], 0, 10_000);
             assert_eq!(
-                (forward.poll_effect(), forward.poll_timeout()),
+                forwarder.poll_effect(),
+                Some(ForwardEffect::SendTo(OWNER_A))
+            );
+            forwarder.handle_timeout(RECEIPT_TIMEOUT_MS);
+            assert_eq!(
+                (forwarder.poll_effect(), forwarder.poll_timeout()),
                 (None, Some(2000))
             );
-            forward
+            forwarder
         };
-        let mut confirmed_forward = overdue_forward();
-        confirmed_forward.handle(OWNER_A, Input::Received, 400);
-        assert_eq!(confirmed_forward.poll_timeout(), Some(5200));
-        let mut silent_forward = overdue_forward();
-        silent_forward.handle_timeout(2000);
-        assert_eq!(silent_forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
+        let mut confirmed_forwarder = overdue_forwarder();
+        confirmed_forwarder.handle(OWNER_A, Input::Received, 400);
+        assert_eq!(confirmed_forwarder.poll_timeout(), Some(5200));
+        let mut silent_forwarder = overdue_forwarder();
+        silent_forwarder.handle_timeout(2000);
+        assert_eq!(silent_forwarder.poll_effect(), Some(GIVE_UP_UNKNOWN));
     }
 
     #[test]
     fn the_write_fails_if_every_owner_declines() {
-        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
-        forward.handle(OWNER_A, Input::Declined, 1);
-        forward.handle(OWNER_B, Input::Declined, 2);
-        assert_eq!(forward.poll_effect(), Some(GIVE_UP_FAILED));
-        let mut ownerless_forward = WriteForwarder::new(vec![], 0, 1000);
-        assert_eq!(ownerless_forward.poll_effect(), Some(GIVE_UP_FAILED));
+        let mut forwarder = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        forwarder.handle(OWNER_A, Input::Declined, 1);
+        forwarder.handle(OWNER_B, Input::Declined, 2);
+        assert_eq!(forwarder.poll_effect(), Some(GIVE_UP_FAILED));
+        let mut ownerless_forwarder = WriteForwarder::new(vec![], 0, 1000);
+        assert_eq!(ownerless_forwarder.poll_effect(), Some(GIVE_UP_FAILED));
     }
 
     #[test]
     fn a_rejection_after_an_unreachable_owner_leaves_the_result_unknown() {
-        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
-        forward.handle(OWNER_A, Input::Unreachable, 1);
-        forward.handle(OWNER_B, Input::Rejected, 2);
-        assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
-        let mut rejected_forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
-        rejected_forward.handle(OWNER_A, Input::Rejected, 1);
-        assert_eq!(rejected_forward.poll_effect(), Some(GIVE_UP_FAILED));
+        let mut forwarder = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        forwarder.handle(OWNER_A, Input::Unreachable, 1);
+        forwarder.handle(OWNER_B, Input::Rejected, 2);
+        assert_eq!(forwarder.poll_effect(), Some(GIVE_UP_UNKNOWN));
+        let mut rejected_forwarder = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        rejected_forwarder.handle(OWNER_A, Input::Rejected, 1);
+        assert_eq!(rejected_forwarder.poll_effect(), Some(GIVE_UP_FAILED));
     }
 
     #[test]
     fn an_owner_that_confirms_receipt_and_then_declines_may_have_applied_the_write() {
-        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
-        forward.handle(OWNER_A, Input::Received, 1);
-        forward.handle(OWNER_A, Input::Declined, 2);
-        forward.handle(OWNER_B, Input::Declined, 3);
-        assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
+        let mut forwarder = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        forwarder.handle(OWNER_A, Input::Received, 1);
+        forwarder.handle(OWNER_A, Input::Declined, 2);
+        forwarder.handle(OWNER_B, Input::Declined, 3);
+        assert_eq!(forwarder.poll_effect(), Some(GIVE_UP_UNKNOWN));
     }
 
     #[test]
     fn the_next_owner_is_tried_after_a_local_fault() {
-        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        let mut forwarder = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
         for owner in [OWNER_A, OWNER_B] {
-            assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(owner)));
-            forward.handle(owner, Input::Received, 1);
-            forward.handle(owner, Input::LocalFault, 2);
+            assert_eq!(forwarder.poll_effect(), Some(ForwardEffect::SendTo(owner)));
+            forwarder.handle(owner, Input::Received, 1);
+            forwarder.handle(owner, Input::LocalFault, 2);
         }
-        assert_eq!(forward.poll_effect(), Some(GIVE_UP_FAILED));
+        assert_eq!(forwarder.poll_effect(), Some(GIVE_UP_FAILED));
     }
 
     #[test]
     fn an_owner_that_confirms_receipt_gets_half_of_the_remaining_time() {
-        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
-        let _first_request = forward.poll_effect();
-        forward.handle(OWNER_A, Input::Received, 100);
-        assert_eq!(forward.poll_timeout(), Some(550));
-        forward.handle_timeout(550);
-        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(OWNER_B)));
-        forward.handle(OWNER_B, Input::Received, 560);
-        assert_eq!(forward.poll_timeout(), Some(780));
-        forward.handle_timeout(1000);
-        assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
+        let mut forwarder = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        let _first_request = forwarder.poll_effect();
+        forwarder.handle(OWNER_A, Input::Received, 100);
+        assert_eq!(forwarder.poll_timeout(), Some(550));
+        forwarder.handle_timeout(550);
+        assert_eq!(
+            forwarder.poll_effect(),
+            Some(ForwardEffect::SendTo(OWNER_B))
+        );
+        forwarder.handle(OWNER_B, Input::Received, 560);
+        assert_eq!(forwarder.poll_timeout(), Some(780));
+        forwarder.handle_timeout(1000);
+        assert_eq!(forwarder.poll_effect(), Some(GIVE_UP_UNKNOWN));
     }
 }

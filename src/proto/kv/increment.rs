@@ -63,8 +63,10 @@ impl Runs {
 
     /// Returns a copy of `self` whose reservations cover `position`, or `None` if `self` already
     /// covers it. The copy must be durable before `position` is issued.
-    pub fn reserving(&self, position: Position) -> Option<Self> {
-        if self.resolve(Some(position)) == position.seqno && self.find(position.run).is_some() {
+    pub fn with_reservation_for(&self, position: Position) -> Option<Self> {
+        if self.first_seqno_to_list(Some(position)) == position.seqno
+            && self.find_reservation(position.run).is_some()
+        {
             return None;
         }
 
@@ -86,12 +88,12 @@ impl Runs {
     /// - It is the end of the run's reservation if `position` is beyond that. The data directory
     ///   must have been restored from an older copy, so the numbers above the reservation were
     ///   reused.
-    pub fn resolve(&self, position: Option<Position>) -> u64 {
+    pub fn first_seqno_to_list(&self, position: Option<Position>) -> u64 {
         let Some(position) = position else { return 0 };
         if Mutant::TrustAnyPosition.is_on() {
             return position.seqno;
         }
-        self.find(position.run)
+        self.find_reservation(position.run)
             .map_or(0, |end| end.seqno.min(position.seqno))
     }
 
@@ -104,10 +106,12 @@ impl Runs {
         if Mutant::PurgeAheadOfTheCursor.is_on() {
             return None;
         }
-        positions.map(|position| self.resolve(position)).min()
+        positions
+            .map(|position| self.first_seqno_to_list(position))
+            .min()
     }
 
-    fn find(&self, run: u64) -> Option<&Position> {
+    fn find_reservation(&self, run: u64) -> Option<&Position> {
         self.reservations.iter().find(|end| end.run == run)
     }
 }
@@ -149,8 +153,8 @@ impl<'r> ChangedKey<'r> {
         })
     }
 
-    /// Whether the increment must save the key. `merged` is the fingerprint of the key's merged
-    /// value.
+    /// Whether the increment must save the key. `merged_fingerprint` is the fingerprint of the
+    /// key's merged value.
     ///
     /// If a reader holds that value but did not list it, an earlier increment has saved it. So a
     /// key that was only copied by repair or handoff is not saved again.
@@ -158,12 +162,13 @@ impl<'r> ChangedKey<'r> {
     /// If read and write quorums do not overlap, the key is always saved. An earlier increment may
     /// have saved a stale reader's value over a newer one, and saving the repaired copy corrects
     /// that.
-    pub fn must_be_saved(self, merged: u64, do_quorums_overlap: bool) -> bool {
+    pub fn must_be_saved(self, merged_fingerprint: u64, do_quorums_overlap: bool) -> bool {
         !do_quorums_overlap
             || !self.0.iter().any(|replica| {
                 replica.is_reader
                     && replica.listed_seqno.is_none()
-                    && (replica.fingerprint == merged || Mutant::SkipAnyUnlistedKey.is_on())
+                    && (replica.fingerprint == merged_fingerprint
+                        || Mutant::SkipAnyUnlistedKey.is_on())
             })
     }
 
@@ -172,8 +177,13 @@ impl<'r> ChangedKey<'r> {
     /// the snapshot.
     ///
     /// `stable_count` is the number of readers that must hold a version for later read quorums to
-    /// include it. `merged` is the fingerprint of the key's merged value.
-    pub fn hold_back(self, cursor: &mut Cursor, merged: Option<u64>, stable_count: usize) {
+    /// include it. `merged_fingerprint` is the fingerprint of the key's merged value.
+    pub fn rewind_cursor(
+        self,
+        cursor: &mut Cursor,
+        merged_fingerprint: Option<u64>,
+        stable_count: usize,
+    ) {
         if Mutant::PassAnUnreplicatedCopy.is_on() {
             return;
         }
@@ -187,7 +197,7 @@ impl<'r> ChangedKey<'r> {
         };
 
         for replica in self.0 {
-            let is_in_stable_merge = replica.is_reader && merged.is_some_and(is_stable);
+            let is_in_stable_merge = replica.is_reader && merged_fingerprint.is_some_and(is_stable);
             if let Some(seqno) = replica.listed_seqno
                 && !is_stable(replica.fingerprint)
                 && !is_in_stable_merge

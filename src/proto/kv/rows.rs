@@ -386,19 +386,19 @@ pub struct TooFewOwners {
 }
 
 /// Chooses which partitions to read from each node. Each partition is assigned to as many owners as
-/// its quorum rule needs. `unavailable` lists the partitions that each node cannot serve.
+/// its quorum needs. `unservable_by_node` lists the partitions that each node cannot serve.
 ///
 /// `tiers` groups the nodes by preference, best tier first. Within a tier, the node that can serve
 /// the most remaining partitions comes first, so that few nodes are queried.
 pub fn assign_partitions(
-    rules: &[(PartitionId, Quorum)],
+    quorums: &[(PartitionId, Quorum)],
     tiers: &[Vec<NodeId>],
-    unavailable: &BTreeMap<NodeId, Partitions>,
+    unservable_by_node: &BTreeMap<NodeId, Partitions>,
 ) -> Result<BTreeMap<NodeId, Partitions>, TooFewOwners> {
     let mut servable_by_node: BTreeMap<NodeId, Partitions> = BTreeMap::new();
-    for (partition, rule) in rules {
-        for owner in &rule.owners {
-            if !unavailable
+    for (partition, quorum) in quorums {
+        for owner in &quorum.owners {
+            if !unservable_by_node
                 .get(owner)
                 .is_some_and(|unservable| unservable.contains(*partition))
             {
@@ -410,9 +410,9 @@ pub fn assign_partitions(
         }
     }
 
-    let mut missing_owner_counts: BTreeMap<PartitionId, usize> = rules
+    let mut missing_owner_counts: BTreeMap<PartitionId, usize> = quorums
         .iter()
-        .map(|(partition, rule)| (*partition, rule.needed_count))
+        .map(|(partition, quorum)| (*partition, quorum.needed_count))
         .filter(|(_, needed_count)| *needed_count > 0)
         .collect();
     let mut uncovered_partitions: Partitions = missing_owner_counts.keys().copied().collect();
@@ -447,19 +447,19 @@ pub fn assign_partitions(
         }
     }
 
-    match rules
+    match quorums
         .iter()
         .find(|(partition, _)| uncovered_partitions.contains(*partition))
     {
         None => Ok(assignment),
-        Some((partition, rule)) => {
+        Some((partition, quorum)) => {
             let missing_count = missing_owner_counts
                 .get(partition)
                 .copied()
                 .unwrap_or_default();
             Err(TooFewOwners {
-                available_count: rule.needed_count.saturating_sub(missing_count),
-                needed_count: rule.needed_count,
+                available_count: quorum.needed_count.saturating_sub(missing_count),
+                needed_count: quorum.needed_count,
             })
         }
     }

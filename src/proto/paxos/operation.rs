@@ -208,9 +208,11 @@ impl CellState {
     /// ballot may be lower than that version.
     pub(super) fn next_version(&self, candidate: Ballot) -> Ballot {
         match self.dedup_records.last() {
-            Some(newest) if (newest.stamp, newest.dot) >= (candidate.stamp, candidate.dot) => {
+            Some(newest_record)
+                if (newest_record.stamp, newest_record.dot) >= (candidate.stamp, candidate.dot) =>
+            {
                 Ballot {
-                    stamp: Stamp::after(0, Some(newest.stamp)),
+                    stamp: Stamp::after(0, Some(newest_record.stamp)),
                     ..candidate
                 }
             }
@@ -236,12 +238,12 @@ impl CellState {
             // A trim is idempotent, so it needs no deduplication record.
             Operation::Trim(trim) => {
                 self.outbox.trim(trim, context.newest_sink);
-                let versions = if trim.logged_dots.is_empty() {
+                let outbox_versions = if trim.logged_dots.is_empty() {
                     self.outbox.0.clone()
                 } else {
                     Vec::new()
                 };
-                (OperationOutcome::Outbox(versions), false)
+                (OperationOutcome::Outbox(outbox_versions), false)
             }
             Operation::Queue(step) => self.apply_queue_step(step, version, retention, context.time),
             Operation::Write {

@@ -213,10 +213,12 @@ impl<T> Proposer<T> {
             accepted, state, ..
         }) = &last_chosen_cell
         {
-            self.highest_stamp = self
-                .highest_stamp
-                .max(accepted.stamp)
-                .max(state.dedup_records.last().map_or(Stamp(0), |op| op.stamp));
+            self.highest_stamp = self.highest_stamp.max(accepted.stamp).max(
+                state
+                    .dedup_records
+                    .last()
+                    .map_or(Stamp(0), |record| record.stamp),
+            );
         }
 
         let attempt_stamps = self
@@ -380,7 +382,7 @@ impl<T> Proposer<T> {
         context.time.now_ms += now_ms.saturating_sub(*started_at_ms);
         retention.clock.now_ms += now_ms.saturating_sub(*started_at_ms);
 
-        let is_changed = apply_batch(
+        let any_took_effect = apply_batch(
             &mut state,
             batch,
             state_before_batch.as_ref(),
@@ -388,7 +390,7 @@ impl<T> Proposer<T> {
             retention,
             context,
         );
-        if is_changed {
+        if any_took_effect {
             state.record_proposal(version, retention);
         } else if (if *skips_prepare {
             Mutant::AnswerFromTheCache
@@ -596,7 +598,7 @@ fn apply_batch<T>(
     retention: DedupRetention,
     context: ProposalContext,
 ) -> bool {
-    let mut is_changed = false;
+    let mut any_took_effect = false;
 
     // Give each request a higher version than the one before, so that the last write has the
     // highest version. External systems that receive the changes keep only a key's highest version.
@@ -626,7 +628,7 @@ fn apply_batch<T>(
                 continue;
             }
         };
-        is_changed |= took_effect;
+        any_took_effect |= took_effect;
         // Record a retry in `attempts` even if it changes nothing. `state` remembers only this
         // node's latest proposal, so the current proposal may erase the evidence of the earlier
         // attempt. Without this entry, a further retry could not determine the outcome.
@@ -636,7 +638,7 @@ fn apply_batch<T>(
         *proposed_outcome = Some(ProposalOutcome::Done(outcome));
     }
 
-    is_changed
+    any_took_effect
 }
 
 /// A deterministic pseudo-random number, so that simulations are reproducible.

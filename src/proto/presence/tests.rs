@@ -163,19 +163,19 @@ fn sweep_removes_only_the_expired_row_of_an_unreachable_node() {
         ),
         None
     );
-    let sweep = plan_write(
+    let sweep_write = plan_write(
         &at_one_node,
         &RowChange::RemoveAbandoned,
         node_one_unreachable_for(11_000),
     );
     assert_eq!(
-        nodes_with_rows(&apply_write(&at_one_node, sweep.clone())),
+        nodes_with_rows(&apply_write(&at_one_node, sweep_write.clone())),
         [0; 0]
     );
     assert_eq!(
         nodes_with_rows(&apply_write(
             &apply_change(&at_one_node, RowChange::Claim(row(2, ""))),
-            sweep
+            sweep_write
         )),
         [2],
         "it moved during the sweep"
@@ -256,9 +256,13 @@ fn the_roster_counts_an_id_once_and_finds_abandoned_rows() {
     roster.update("a/1", &[row(1, "")]);
     roster.update("a/2", &[row(1, ""), row(2, "")]);
     roster.update("b/1", &[row(2, "")]);
-    let count = roster.count("a/", |node| node != NodeId(1));
+    let roster_counts = roster.count("a/", |node| node != NodeId(1));
     assert_eq!(
-        (count.id_count, count.unreachable_id_count, count.by_node),
+        (
+            roster_counts.id_count,
+            roster_counts.unreachable_id_count,
+            roster_counts.by_node
+        ),
         (2, 1, [(NodeId(1), 2), (NodeId(2), 1)].into())
     );
     assert!(

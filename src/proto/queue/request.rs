@@ -26,8 +26,8 @@ pub enum QueueRequest {
         partitions: Partitions,
         is_interactive: bool,
     },
-    /// Charges the `bytes` that a job has written to the write quota of `device`, the client device
-    /// that enqueued the job.
+    /// Deducts `bytes`, the amount that a job wrote, from the write quota of `device`, the client
+    /// device that enqueued the job.
     Charge { device: Tag, bytes: u64 },
 }
 

@@ -321,7 +321,7 @@ impl QueueRow {
             QueueStep::Evict(fingerprints) => {
                 let changed_count = self
                     .dead_jobs
-                    .extract_if(.., |job_id| fingerprints.contains(&job_id.fingerprint()))
+                    .extract_if(.., |job| fingerprints.contains(&job.fingerprint()))
                     .count();
                 Reply::CommandApplied {
                     changed_count,
@@ -329,8 +329,8 @@ impl QueueRow {
                 }
             }
             QueueStep::RetryArchived(json) => {
-                serde_json::from_str(json).map_or(Reply::Unreadable, |job_id| {
-                    let is_requeued = self.requeue_dead_job(job_id);
+                serde_json::from_str(json).map_or(Reply::Unreadable, |archived_job| {
+                    let is_requeued = self.requeue_dead_job(archived_job);
                     Reply::CommandApplied {
                         changed_count: is_requeued.into(),
                         still_dead_count: (!is_requeued).into(),

@@ -28,7 +28,7 @@ pub const LOOKAHEAD_MS: u64 = 10 * SKEW_MS;
 const RESERVATION_MS: u64 = 1_000;
 /// To save a network hop, a job without a group may overtake older jobs if this node is its row's
 /// primary. It overtakes only jobs that became ready at most this much earlier.
-const OVERTAKE_MS: u64 = 100;
+const OVERTAKE_MS_MAX: u64 = 100;
 /// How many of the oldest ready rows are searched for a job that may overtake.
 const OVERTAKE_ROWS_MAX: usize = 64;
 
@@ -187,7 +187,7 @@ impl Window {
         let local_row = available_rows
             .take(OVERTAKE_ROWS_MAX)
             .take_while(|((ready_ms, key), _)| {
-                *ready_ms <= oldest_ready_ms + OVERTAKE_MS && is_ungrouped(&key.0)
+                *ready_ms <= oldest_ready_ms + OVERTAKE_MS_MAX && is_ungrouped(&key.0)
             })
             .find(|(_, entry)| context.primary_partitions.contains(entry.partition));
         Some(local_row.map_or(oldest_entry.partition, |(_, entry)| entry.partition))

@@ -192,15 +192,15 @@ fn invite_code_survives_line_wrapping_and_a_damaged_code_is_refused() {
         (buckets.join(" ").as_str(), direction),
         ("a ringfort-site-b", Direction::Receive)
     );
-    let (head, tail) = code_text.split_at(30);
+    let (code_start, code_end) = code_text.split_at(30);
     assert_eq!(
-        SiteInviteCode::parse(&format!("{head}\r\n {tail}")),
+        SiteInviteCode::parse(&format!("{code_start}\r\n {code_end}")),
         Some(code)
     );
     assert_eq!(
         (
-            SiteInviteCode::parse(head),
-            SiteInviteCode::parse(&format!("{head}AAAA{tail}"))
+            SiteInviteCode::parse(code_start),
+            SiteInviteCode::parse(&format!("{code_start}AAAA{code_end}"))
         ),
         (None, None)
     );

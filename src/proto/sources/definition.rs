@@ -186,7 +186,7 @@ impl Document {
             }
         }
 
-        let percent = self
+        let max_removed_percent = self
             .max_removed
             .map_or(Ok(MAX_REMOVED_PERCENT_DEFAULT), u8::try_from)
             .ok()
@@ -205,7 +205,7 @@ impl Document {
                 column_names: self.no_header.clone(),
                 footer_row_count: self.skip_footer,
             },
-            max_removed_percent: percent
+            max_removed_percent: max_removed_percent
                 .ok_or_else(|| invalid("max_removed", "is a percentage from 0 to 100"))?,
         };
 

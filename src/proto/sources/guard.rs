@@ -114,7 +114,7 @@ pub struct MirrorComparison {
 
 impl MirrorComparison {
     /// Returns why mirroring this file needs an operator's approval, or `None` if it does not.
-    pub fn approval_reason(&self, max_removed_percent: u8) -> Option<ImportFailure> {
+    pub fn reason_to_require_approval(&self, max_removed_percent: u8) -> Option<ImportFailure> {
         // Always allow removing a single row. In a small bucket, even one row exceeds the
         // percentage.
         let removes_more_than = |percent: u8| {

@@ -98,7 +98,7 @@ fn begin_attempt(state: &mut State, tick_ms: u64) -> u64 {
     state.source("s").unwrap().1.fence
 }
 
-fn report(
+fn report_command(
     fence: u64,
     tick_ms: u64,
     failure: Option<ImportFailure>,
@@ -142,7 +142,7 @@ fn run_attempt(
     import_state: SourceImportState,
 ) {
     let fence = begin_attempt(state, tick_ms);
-    apply(state, report(fence, tick_ms, failure, import_state)).unwrap();
+    apply(state, report_command(fence, tick_ms, failure, import_state)).unwrap();
 }
 
 fn run_unreachable_attempt(state: &mut State, tick_ms: u64) {
@@ -173,7 +173,7 @@ fn import_state_awaiting_approval() -> SourceImportState {
     }
 }
 
-fn approve(hash_byte: u8) -> SourceCommand {
+fn approve_command(hash_byte: u8) -> SourceCommand {
     SourceCommand::Approve {
         name: "s".to_owned(),
         hash: [hash_byte; 32],
@@ -214,7 +214,7 @@ fn commands_that_conflict_with_a_source_are_refused() {
         Command::Source(SourceCommand::Remove {
             name: owned("plain"),
         }),
-        Command::Source(approve(2)),
+        Command::Source(approve_command(2)),
     ] {
         std::assert_matches!(
             state.apply(command.clone()),
@@ -275,7 +275,7 @@ fn unchanged_file_is_skipped_only_if_all_later_attempts_reported() {
     assert!(
         apply(
             &mut state,
-            report(
+            report_command(
                 unreported_fence,
                 20,
                 None,
@@ -289,7 +289,7 @@ fn unchanged_file_is_skipped_only_if_all_later_attempts_reported() {
     apply(&mut state, put_source("s", json!({ "key": "other" }))).unwrap();
     apply(
         &mut state,
-        report(fence, 20, None, import_state_after_success(fence)),
+        report_command(fence, 20, None, import_state_after_success(fence)),
     )
     .unwrap();
     assert_eq!(
@@ -324,11 +324,11 @@ fn bad_file_fails_at_once_but_unreachable_source_only_after_all_nodes_tried() {
     run_unreachable_attempt(&mut state, 20);
     assert_eq!(failure_of(&state, 3), Some(ImportFailure::Empty));
     let fence = begin_attempt(&mut state, 20);
-    assert!(apply(&mut state, approve(3)).is_err());
-    assert!(apply(&mut state, approve(2)).is_ok());
+    assert!(apply(&mut state, approve_command(3)).is_err());
+    assert!(apply(&mut state, approve_command(2)).is_ok());
     apply(
         &mut state,
-        report(
+        report_command(
             fence,
             20,
             Some(ImportFailure::Empty),
@@ -359,7 +359,7 @@ fn mirror_blocks_an_import_that_removes_too_many_rows() {
             missing_key_count,
             ..MirrorComparison::default()
         }
-        .approval_reason(max_removed_percent)
+        .reason_to_require_approval(max_removed_percent)
     };
     assert_eq!(
         [
@@ -384,7 +384,7 @@ fn mirror_blocks_an_import_that_removes_too_many_rows() {
         [Some(ImportFailure::MostRowsMissing); 2]
     );
     assert_eq!(
-        MirrorComparison::default().approval_reason(100),
+        MirrorComparison::default().reason_to_require_approval(100),
         Some(ImportFailure::Empty)
     );
 }
@@ -412,8 +412,8 @@ fn serialization_matches_the_golden_file() {
             name: "s".to_owned(),
             at_ms: 9,
         },
-        approve(2),
-        report(
+        approve_command(2),
+        report_command(
             1,
             10,
             Some(ImportFailure::Empty),

@@ -9,7 +9,7 @@ use super::state::Task;
 /// A run counts as failing if, this long after its scheduled time, its attempts have all failed to
 /// reach the program. Without this rule, the failure would show only much later, when the run is
 /// abandoned.
-const PROGRAM_UNREACHED_MS: u64 = 60_000;
+const REACH_TIMEOUT_MS: u64 = 60_000;
 /// A continuous task is restarted at once after a failure. It counts as failing after this many
 /// consecutive failures within [`RESTART_WINDOW_MS`].
 const FAILING_RESTART_COUNT: usize = 3;
@@ -109,10 +109,11 @@ pub fn current_failure(task: &Task, now_ms: u64) -> Option<String> {
 
     let unreached_run = task.run.as_ref().filter(|run| {
         // An attempt that has run for over ten seconds is assumed to have reached its program.
-        let has_reached_program = run.current_attempt.as_ref().is_some_and(|attempt| {
-            now_ms.saturating_sub(attempt.began_ms) > PROGRAM_UNREACHED_MS / 6
-        });
-        let is_overdue = now_ms.saturating_sub(run.tick_ms) > PROGRAM_UNREACHED_MS;
+        let has_reached_program = run
+            .current_attempt
+            .as_ref()
+            .is_some_and(|attempt| now_ms.saturating_sub(attempt.began_ms) > REACH_TIMEOUT_MS / 6);
+        let is_overdue = now_ms.saturating_sub(run.tick_ms) > REACH_TIMEOUT_MS;
         is_overdue
             && !has_reached_program
             && run.last_attempt.is_none()

@@ -11,7 +11,7 @@ use ringfort_base::limits::{LEDGER_ROWS_IN_METADATA, TASK_TEXT_BYTES_MAX};
 
 /// If [`LEDGER_BUCKET`] stays unwritable, a task keeps this many of its oldest rows, and its latest
 /// `LEDGER_ROWS_IN_METADATA` rows. The rows in between are merged into one summary row.
-const LEDGER_ROWS_WAITING_MAX: usize = 50;
+const UNCOPIED_ROWS_MAX: usize = 50;
 
 /// The bucket of all ledgers. Users cannot create a bucket with this name, and the key-value API
 /// cannot access it.
@@ -120,19 +120,19 @@ impl LedgerRows {
     }
 
     /// The rows that will never change again, and so may be copied into [`LEDGER_BUCKET`]. Only the
-    /// first `LEDGER_ROWS_WAITING_MAX` qualify, because `push` may still merge later rows.
+    /// first `UNCOPIED_ROWS_MAX` qualify, because `push` may still merge later rows.
     pub fn final_rows(&self) -> impl Iterator<Item = &LedgerRow> {
-        self.0.iter().take(LEDGER_ROWS_WAITING_MAX)
+        self.0.iter().take(UNCOPIED_ROWS_MAX)
     }
 
     pub(super) fn push(&mut self, row: LedgerRow) {
         self.0.push(row);
-        if self.0.len() <= LEDGER_ROWS_WAITING_MAX + 1 + LEDGER_ROWS_IN_METADATA {
+        if self.0.len() <= UNCOPIED_ROWS_MAX + 1 + LEDGER_ROWS_IN_METADATA {
             return;
         }
 
-        let next_row = self.0.remove(LEDGER_ROWS_WAITING_MAX + 1);
-        if let Some(summary_row) = self.0.get_mut(LEDGER_ROWS_WAITING_MAX) {
+        let next_row = self.0.remove(UNCOPIED_ROWS_MAX + 1);
+        if let Some(summary_row) = self.0.get_mut(UNCOPIED_ROWS_MAX) {
             let ticks = Ticks {
                 last_ms: next_row.ticks.last_ms,
                 count: summary_row.ticks.count + next_row.ticks.count,

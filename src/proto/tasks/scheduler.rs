@@ -30,7 +30,7 @@ use crate::tasks::schedule::Ticks;
 use crate::tasks::state::{Decision, Leader, Run, Task, TaskChange, TaskCommand, Tasks};
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{
-    HEARTBEAT_TIMEOUT_MS_DEFAULT, TASK_FIRST_RETRY_DELAY_MS, TASK_POLL_DELAY_MS_MAX,
+    HEARTBEAT_TIMEOUT_MS_DEFAULT, RUNNER_POLL_DELAY_MS_MAX, TASK_FIRST_RETRY_DELAY_MS,
     TASK_POLL_INTERVAL,
 };
 use ringfort_base::{time, units};
@@ -498,7 +498,7 @@ impl Scheduler {
 
         Ok(match decision_or_wait_ms {
             Err(wait_ms) => SchedulerStep::Respond(TaskResponse::Wait {
-                delay_ms: wait_ms.min(TASK_POLL_DELAY_MS_MAX),
+                delay_ms: wait_ms.min(RUNNER_POLL_DELAY_MS_MAX),
             }),
             Ok(decision) => {
                 self.starts_this_second.1.insert(task.revision);
@@ -824,7 +824,7 @@ impl TaskTimers {
         let due_ticks = |until_ms| definition.schedule.due_ticks(self.next_tick_ms, until_ms);
         // Skip the ticks that passed while the task was paused. Ignore a resume time that is far in
         // the future, because it comes from a wrong clock.
-        if (self.next_tick_ms..=now_ms + TASK_POLL_DELAY_MS_MAX).contains(&task.resumed_at_ms) {
+        if (self.next_tick_ms..=now_ms + RUNNER_POLL_DELAY_MS_MAX).contains(&task.resumed_at_ms) {
             return skip(
                 due_ticks(task.resumed_at_ms.min(now_ms)),
                 false,

@@ -30,7 +30,7 @@ use crate::tasks::ledger::{LedgerOutcome, LedgerRow, LedgerRows, RunResult, Task
 use crate::tasks::program::{AttemptHolder, ProgramSession};
 use crate::tasks::schedule::{Schedule, Ticks, format_tick};
 use ringfort_base::id::BucketId;
-use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_POLL_DELAY_MS_MAX};
+use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, RUNNER_POLL_DELAY_MS_MAX};
 use ringfort_base::shared::Shared;
 
 /// The maximum number of tasks in a cluster. At the shortest interval (10 s), this many tasks start
@@ -417,6 +417,7 @@ impl Tasks {
         })
     }
 
+    /// Stores `task` under a new revision, unless it is unchanged.
     fn store(&mut self, name: String, task: Task) -> Applied {
         if self.find(&name) == Ok(&task) {
             return Applied::Unchanged;
@@ -476,7 +477,7 @@ impl Tasks {
         }
 
         // A node does not run the ticks that were due before it knew of the task.
-        let first_seen_ms = now_ms.saturating_sub(TASK_POLL_DELAY_MS_MAX);
+        let first_seen_ms = now_ms.saturating_sub(RUNNER_POLL_DELAY_MS_MAX);
         for (name, cluster_task) in cluster_tasks
             .by_name
             .iter()
@@ -560,14 +561,15 @@ impl Task {
     ///   The current run and the recent ledger rows show whether it has run.
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
-        let is_blocked = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_recently(tick_ms);
+        let would_be_skipped =
+            |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_recently(tick_ms);
         ahead_ms > CURSOR_AHEAD_MS_MAX
             || (ahead_ms > CLOCK_STEP_MS_MAX
                 && self
                     .definition
                     .schedule
                     .next_tick_after(now_ms)
-                    .is_some_and(is_blocked))
+                    .is_some_and(would_be_skipped))
     }
 
     fn has_run_recently(&self, tick_ms: u64) -> bool {

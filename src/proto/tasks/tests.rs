@@ -402,7 +402,7 @@ fn redefinition_records_pending_ticks_and_may_raise_the_fencing_token() {
 
 #[test]
 fn program_name_belongs_to_one_session_until_it_times_out_even_across_elections() {
-    let renew_session = |leader: &mut TestLeader, session_id, is_new| {
+    let is_heartbeat_accepted = |leader: &mut TestLeader, session_id, is_new| {
         let program = Program {
             session: ProgramSession::new("p", 10_000, session_id).unwrap(),
             node_name: "n1".to_owned(),
@@ -414,8 +414,8 @@ fn program_name_belongs_to_one_session_until_it_times_out_even_across_elections(
         )
     };
     let mut leader = TestLeader::new(json!({ "always": true }));
-    assert!(renew_session(&mut leader, 1, true));
-    assert!(!renew_session(&mut leader, 2, true));
+    assert!(is_heartbeat_accepted(&mut leader, 1, true));
+    assert!(!is_heartbeat_accepted(&mut leader, 2, true));
     leader.scheduler = Scheduler::new(
         Leader {
             term: 2,
@@ -424,11 +424,11 @@ fn program_name_belongs_to_one_session_until_it_times_out_even_across_elections(
         On::One,
         &leader.tasks,
     );
-    assert!(!renew_session(&mut leader, 2, true));
-    assert!(renew_session(&mut leader, 1, false));
+    assert!(!is_heartbeat_accepted(&mut leader, 2, true));
+    assert!(is_heartbeat_accepted(&mut leader, 1, false));
     leader.advance_secs(10);
-    assert!(renew_session(&mut leader, 2, true));
-    assert!(!renew_session(&mut leader, 1, false));
+    assert!(is_heartbeat_accepted(&mut leader, 2, true));
+    assert!(!is_heartbeat_accepted(&mut leader, 1, false));
 }
 
 #[test]
@@ -546,7 +546,7 @@ fn serialization_matches_the_golden_file() {
         }
         .into_command("t")
     };
-    let begin_decision = |tick_ms, is_manual| Decision::BeginRun {
+    let begin_run_decision = |tick_ms, is_manual| Decision::BeginRun {
         tick_ms,
         is_manual,
         holder: attempt_holder("a"),
@@ -557,7 +557,7 @@ fn serialization_matches_the_golden_file() {
             json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm", "overlap": "wait" }),
         ),
         TaskCommand::AnnounceLeader(leader),
-        decide_command(1, begin_decision(5, false)),
+        decide_command(1, begin_run_decision(5, false)),
         decide_command(
             2,
             Decision::NextAttempt {
@@ -581,7 +581,7 @@ fn serialization_matches_the_golden_file() {
         ),
         decide_command(6, Decision::RewindCursor),
         TaskChange::RunNow { at_ms: 7 }.into_command("t"),
-        decide_command(8, begin_decision(7, true)),
+        decide_command(8, begin_run_decision(7, true)),
         TaskChange::Report {
             fence: 3,
             result: run_result(LedgerOutcome::Failed),

@@ -260,56 +260,56 @@ mod tests {
 
     #[test]
     fn only_a_client_that_falls_behind_gets_a_reset() {
-        let mut audience = WatchEventBuffer::<usize, ()>::default();
-        audience.join(b"busy/");
-        audience.join(b"quiet/");
+        let mut buffer = WatchEventBuffer::<usize, ()>::default();
+        buffer.join(b"busy/");
+        buffer.join(b"quiet/");
         assert_eq!(
-            audience.next(b"busy/", None),
+            buffer.next(b"busy/", None),
             None,
             "not before all owners are polled"
         );
-        audience.reset(|()| ());
-        let Some(NextEvent::Reset(first_reset_number)) = audience.next(b"busy/", None) else {
+        buffer.reset(|()| ());
+        let Some(NextEvent::Reset(first_reset_number)) = buffer.next(b"busy/", None) else {
             panic!()
         };
         let mut last_seen_number = first_reset_number;
         for event in 0..100 {
-            audience.publish(b"busy/1", event, EVENT_BYTES_MAX / 10, 0, |()| ());
+            buffer.publish(b"busy/1", event, EVENT_BYTES_MAX / 10, 0, |()| ());
             last_seen_number += 1;
             assert_eq!(
-                audience.next(b"busy/", Some(last_seen_number - 1)),
+                buffer.next(b"busy/", Some(last_seen_number - 1)),
                 Some(NextEvent::Event(last_seen_number, event))
             );
         }
-        assert!(audience.total_event_bytes <= EVENT_BYTES_MAX);
-        assert!(!audience.is_watched(b"other"));
+        assert!(buffer.total_event_bytes <= EVENT_BYTES_MAX);
+        assert!(!buffer.is_watched(b"other"));
         assert_eq!(
-            audience.next(b"busy/", Some(first_reset_number)),
+            buffer.next(b"busy/", Some(first_reset_number)),
             Some(NextEvent::Reset(last_seen_number))
         );
-        assert_eq!(audience.next(b"quiet/", Some(first_reset_number)), None);
+        assert_eq!(buffer.next(b"quiet/", Some(first_reset_number)), None);
 
         // A client that returns after its prefix was dropped gets a reset, because no changes were
         // collected for the prefix meanwhile.
-        audience.leave(b"quiet/", 0);
-        audience.tick(LINGER_MS);
-        audience.join(b"quiet/");
+        buffer.leave(b"quiet/", 0);
+        buffer.tick(LINGER_MS);
+        buffer.join(b"quiet/");
         assert_eq!(
-            audience.next(b"quiet/", Some(last_seen_number)),
+            buffer.next(b"quiet/", Some(last_seen_number)),
             Some(NextEvent::Reset(last_seen_number + 1))
         );
     }
 
     #[test]
     fn number_of_prefixes_without_clients_is_bounded() {
-        let mut audience = super::WatchEventBuffer::<(), ()>::default();
+        let mut buffer = super::WatchEventBuffer::<(), ()>::default();
         for number in 0..=super::LINGERING_PREFIXES_MAX {
-            audience.join(&number.to_be_bytes());
-            audience.leave(&number.to_be_bytes(), 0);
+            buffer.join(&number.to_be_bytes());
+            buffer.leave(&number.to_be_bytes(), 0);
         }
-        assert!(audience.is_watched(&0_usize.to_be_bytes()));
-        assert!(!audience.is_watched(&super::LINGERING_PREFIXES_MAX.to_be_bytes()));
-        audience.tick(super::LINGER_MS);
-        assert_eq!(audience.lingering_prefix_count, 0);
+        assert!(buffer.is_watched(&0_usize.to_be_bytes()));
+        assert!(!buffer.is_watched(&super::LINGERING_PREFIXES_MAX.to_be_bytes()));
+        buffer.tick(super::LINGER_MS);
+        assert_eq!(buffer.lingering_prefix_count, 0);
     }
 }

@@ -126,7 +126,7 @@ impl Feed {
             .take(PAGE_KEYS_MAX)
             .cloned()
             .collect();
-        self.prune_and_check_pollers(now_ms);
+        self.prune_and_has_pollers(now_ms);
 
         let next_cursor = Cursor {
             feed_id: self.id,
@@ -143,7 +143,7 @@ impl Feed {
 
     /// Removes expired pollers, and the keys that all remaining pollers have received. Returns
     /// whether any poller is left.
-    pub fn prune_and_check_pollers(&mut self, now_ms: u64) -> bool {
+    pub fn prune_and_has_pollers(&mut self, now_ms: u64) -> bool {
         self.pollers
             .retain(|_, (_, last_poll_ms)| now_ms < *last_poll_ms + POLLER_LEASE_MS);
 
@@ -193,7 +193,7 @@ mod tests {
         (0..FEED_BYTES_MAX / 1000).for_each(|_| feed.push(key_of_len(1000)));
         assert!(feed.memory_bytes <= FEED_BYTES_MAX);
         assert!(feed.poll(poller, Some(next_cursor), 3).2);
-        assert!(!feed.prune_and_check_pollers(POLLER_LEASE_MS + 3));
+        assert!(!feed.prune_and_has_pollers(POLLER_LEASE_MS + 3));
         assert!(feed.memory_bytes == 0);
     }
 }

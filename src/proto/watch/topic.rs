@@ -30,7 +30,7 @@ impl KeyGenerator {
 
     /// Returns the next key and its embedded timestamp.
     pub fn next(&mut self, now_ms: u64, random_bits: u64) -> (String, u64) {
-        if dates::is_future(self.last_time_and_counter >> COUNTER_BITS, now_ms) {
+        if dates::is_too_far_ahead(self.last_time_and_counter >> COUNTER_BITS, now_ms) {
             self.last_time_and_counter = 0;
         }
 

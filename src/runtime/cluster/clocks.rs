@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::error::NodeError;
-use ringfort_base::limits::TASK_POLL_DELAY_MS_MAX;
+use ringfort_base::limits::RUNNER_POLL_DELAY_MS_MAX;
 use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_proto::cluster::time::{ClusterTime, REPORT_DELAY_MS_MAX};
 
@@ -152,7 +152,7 @@ impl Cluster {
     /// them. It gives up once it has run for `TASK_POLL_DELAY_MS_MAX`, so that unreachable nodes
     /// cannot block the caller forever.
     pub fn has_waited_for_clocks(&self) -> bool {
-        if time::millis(self.started_at.elapsed()) > TASK_POLL_DELAY_MS_MAX {
+        if time::millis(self.started_at.elapsed()) > RUNNER_POLL_DELAY_MS_MAX {
             return true;
         }
         let (clocks_ms, owner_count) = self.owner_clocks(WallTime::now().as_millis());

@@ -118,7 +118,7 @@ impl Cluster {
     }
 
     /// Sends a request to one node. If that is this node, `local_response` computes the response.
-    pub async fn diagnose_one(
+    pub async fn diagnose_local_or_peer(
         self: &Arc<Self>,
         node: NodeId,
         request: &DiagnosisRequest,

@@ -26,9 +26,9 @@ const CONTACT_AGE_MAX: Duration = Duration::from_secs(2);
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the request is admitted without recent contact with the Raft group.
-fn is_exempt_from_contact(caller: &Caller, need: Need) -> bool {
+fn is_exempt_from_contact(caller: &Caller, required_rights: Need) -> bool {
     caller.via == Via::Local
-        || match need {
+        || match required_rights {
             Need::Operate | Need::Admin => false,
             Need::Nothing
             | Need::ReadValues
@@ -83,11 +83,15 @@ impl Control {
     ///
     /// If this node has left the cluster, any caller with a token or session gets
     /// [`NodeError::NotAMember`] at once.
-    pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
+    pub async fn check_contact(
+        &self,
+        caller: &Caller,
+        required_rights: Need,
+    ) -> Result<(), NodeError> {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;
         }
-        if is_exempt_from_contact(caller, need) {
+        if is_exempt_from_contact(caller, required_rights) {
             return Ok(());
         }
 
@@ -121,10 +125,11 @@ mod tests {
             ..Caller::anonymous(None)
         };
         for via in [Via::Token, Via::Session] {
-            let is_allowed_without_contact = |need| is_exempt_from_contact(&admin_via(via), need);
+            let is_allowed_without_contact =
+                |required_rights| is_exempt_from_contact(&admin_via(via), required_rights);
             assert!(!is_allowed_without_contact(Need::Operate));
             assert!(!is_allowed_without_contact(Need::Admin));
-            for need in [
+            for required_rights in [
                 Need::ReadValues,
                 Need::WriteValues,
                 Need::AnyValues,
@@ -132,13 +137,16 @@ mod tests {
                 Need::Observe,
                 Need::Metrics,
             ] {
-                assert!(is_allowed_without_contact(need), "{need:?}");
+                assert!(
+                    is_allowed_without_contact(required_rights),
+                    "{required_rights:?}"
+                );
             }
         }
-        for need in [Need::Operate, Need::Admin, Need::NodeOwner] {
+        for required_rights in [Need::Operate, Need::Admin, Need::NodeOwner] {
             assert!(
-                is_exempt_from_contact(&admin_via(Via::Local), need),
-                "{need:?}"
+                is_exempt_from_contact(&admin_via(Via::Local), required_rights),
+                "{required_rights:?}"
             );
         }
     }

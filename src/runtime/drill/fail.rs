@@ -61,28 +61,28 @@ const FAILURES_BY_KEYWORD: [(&str, DrillFailure); 10] = [
 pub(super) struct FailureTrigger {
     node: NodeId,
     /// The failures that the file named at the last poll.
-    triggered_failures: BTreeSet<DrillFailure>,
+    last_seen_failures: BTreeSet<DrillFailure>,
 }
 
 impl FailureTrigger {
     /// Ignores the keywords that are already in the file, because they were meant for the previous
     /// process. Only `exit1-always` still triggers.
     pub(super) fn new(text: &str, node: NodeId) -> Self {
-        let mut triggered_failures = named_failures(text, node);
-        triggered_failures.remove(&DrillFailure::Loop);
+        let mut last_seen_failures = named_failures(text, node);
+        last_seen_failures.remove(&DrillFailure::Loop);
         Self {
             node,
-            triggered_failures,
+            last_seen_failures,
         }
     }
 
     /// Causes each failure whose keyword was added since the last call.
     pub(super) fn trigger_new(&mut self, text: &str) {
         let current_failures = named_failures(text, self.node);
-        for failure in current_failures.difference(&self.triggered_failures) {
+        for failure in current_failures.difference(&self.last_seen_failures) {
             cause_failure(*failure);
         }
-        self.triggered_failures = current_failures;
+        self.last_seen_failures = current_failures;
     }
 }
 
@@ -209,12 +209,12 @@ mod tests {
         let trigger_at_start = FailureTrigger::new("abort@2 exit1-always@2", NodeId(2));
         assert!(
             trigger_at_start
-                .triggered_failures
+                .last_seen_failures
                 .contains(&DrillFailure::Abort)
         );
         assert!(
             !trigger_at_start
-                .triggered_failures
+                .last_seen_failures
                 .contains(&DrillFailure::Loop)
         );
     }

@@ -88,6 +88,7 @@ pub fn keep_slowest(requests: &mut Vec<SlowRequest>) {
 }
 
 impl RequestExtremes {
+    /// Whether a request of this duration may enter the list of the slowest requests.
     #[inline]
     pub fn may_be_slow(&self, duration: Duration) -> bool {
         duration >= const { Duration::from_micros(SLOW_REQUEST_US_MIN) }
@@ -120,7 +121,7 @@ impl RequestExtremes {
         self.threshold_us.store(threshold_us, Ordering::Relaxed);
     }
 
-    pub fn record_key(&self, key: BucketAndKey) {
+    pub fn record_sampled_key(&self, key: BucketAndKey) {
         let [current, _] = &mut *self.key_counts.lock();
         if current.len() < COUNTED_KEYS_MAX || current.contains_key(&key) {
             *current.entry(key).or_default() += 1;

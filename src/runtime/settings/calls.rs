@@ -93,7 +93,7 @@ impl OutboundConnector {
         let is_exempt = || {
             self.proxy_exemptions
                 .iter()
-                .any(|entry| proxy::is_exempt(entry, &endpoint.address()))
+                .any(|entry| proxy::bypasses_proxy(entry, &endpoint.address()))
         };
         endpoint.proxy = match &self.proxy {
             Some(proxy) if !endpoint.is_loopback() && !is_exempt() => Some(proxy.clone()),

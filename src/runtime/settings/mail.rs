@@ -77,9 +77,9 @@ pub enum MailError {
     Compose(#[from] lettre::error::Error),
 }
 
-/// Fails if the user's password would be sent to `server` without TLS.
-pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
-    match parse_relay_url(server) {
+/// Fails if the user's password would be sent to `relay_url` without TLS.
+pub fn check_login(relay_url: &str, user: &str) -> Result<(), &'static str> {
+    match parse_relay_url(relay_url) {
         Some((_, _, SmtpSecurity::None)) if !user.is_empty() => Err(
             "a password is never sent without TLS; unset `mail_user`, or use smtp:// in `mail_server`",
         ),
@@ -88,13 +88,13 @@ pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
 }
 
 /// Parses a relay's URL into host, port and security.
-pub fn parse_relay_url(server: &str) -> Option<(String, u16, SmtpSecurity)> {
-    let (_, path) = address::split_origin(server)?;
-    if !path.trim_end_matches('/').is_empty() || server.contains('@') {
+pub fn parse_relay_url(relay_url: &str) -> Option<(String, u16, SmtpSecurity)> {
+    let (_, path) = address::split_origin(relay_url)?;
+    if !path.trim_end_matches('/').is_empty() || relay_url.contains('@') {
         return None;
     }
 
-    let relay = address::Server::from_url(server)?;
+    let relay = address::Server::from_url(relay_url)?;
     let (security, default_port) = match relay.scheme.as_str() {
         "smtps" => (SmtpSecurity::Tls, 465),
         "smtp" => (SmtpSecurity::StartTls, 587),

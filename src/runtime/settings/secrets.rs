@@ -95,7 +95,8 @@ fn drops_mail_password(
         && [MAIL_SERVER, "mail_ca"]
             .into_iter()
             .any(|key| gets_new_value(settings, changes, key));
-    let keeps_password =
+    let has_untouched_password =
         settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);
-    (is_server_changed && keeps_password) || settings::drops_mail_password(settings, changes)
+    (is_server_changed && has_untouched_password)
+        || settings::drops_mail_password(settings, changes)
 }

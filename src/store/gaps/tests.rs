@@ -21,13 +21,13 @@ const GOLDEN_FILE: &str = concat!(
 fn dir_with_gap(may_be_outdated: bool) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let keys = b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec();
-    let lost = LostRange {
+    let lost_range = LostRange {
         keys,
         may_be_outdated,
     };
     Gaps::open(dir.path())
         .unwrap()
-        .add_lost_ranges(&[lost])
+        .add_lost_ranges(&[lost_range])
         .unwrap();
     dir
 }

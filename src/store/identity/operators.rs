@@ -24,7 +24,7 @@ const PASSWORD_HASH_BYTES_MAX: usize = 256;
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 
 const FILE_NAME: &str = "operators";
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// An operator with a password.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ struct OperatorsFile {
 pub fn write(dir: &Path, operators: &Operators) -> Result<(), IdentityError> {
     let path = dir.join(FILE_NAME);
     let file = OperatorsFile {
-        version: VERSION,
+        version: FORMAT_VERSION,
         operators: operators.clone(),
     };
     let text = serde_json::to_vec_pretty(&file).map_err(io::Error::other);
@@ -80,7 +80,7 @@ pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
     let file: OperatorsFile =
         serde_json::from_slice(&bytes).map_err(|error| damage_error(error.to_string()))?;
 
-    if file.version != VERSION {
+    if file.version != FORMAT_VERSION {
         return Err(damage_error(format!(
             "version {} is not known to this release",
             file.version

@@ -28,8 +28,10 @@ pub(super) const KEY_FILE: &str = "node.key";
 /// A node's credentials, as PEM text.
 #[derive(Debug, Clone)]
 pub struct PeerCredentials {
-    pub authority: String,
-    pub certificate: String,
+    /// The certificates of the one or two certificate authorities that the node trusts.
+    pub ca_certificates: String,
+    /// The node's certificate, followed by its vouchers.
+    pub certificate_chain: String,
     pub key: Redacted<String>,
 }
 
@@ -38,23 +40,23 @@ pub struct PeerCredentials {
 pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerCredentials, IdentityError> {
     check_files(dir)?;
     let path = dir.join(CERTIFICATE_FILE);
-    let mut certificate = identity::read_text(&path, Privacy::Secret)?;
+    let mut chain_pem = identity::read_text(&path, Privacy::Secret)?;
     let key = identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?;
 
     let cluster_and_node_ids = |text: &str| {
         let der = CertificateDer::from_pem_slice(text.as_bytes()).ok()?;
         certificate::parse_fields(&der).and_then(|fields| certificate::peer_identity(&fields))
     };
-    if cluster_and_node_ids(&certificate) != Some((node_identity.cluster, node_identity.node)) {
-        certificate = reissue(dir, node_identity, &identity::load_authority(dir)?)?;
-        identity::write_text(path, &certificate)?;
+    if cluster_and_node_ids(&chain_pem) != Some((node_identity.cluster, node_identity.node)) {
+        chain_pem = reissue(dir, node_identity, &identity::load_authority(dir)?)?;
+        identity::write_text(path, &chain_pem)?;
     }
 
-    let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
+    let ca_pem = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
         + &identity::replacement::other_trusted_authority(dir)?.unwrap_or_default();
     Ok(PeerCredentials {
-        authority,
-        certificate,
+        ca_certificates: ca_pem,
+        certificate_chain: chain_pem,
         key: Redacted::new(key),
     })
 }
@@ -87,7 +89,7 @@ pub fn issue(
 ) -> Result<PeerCredentials, IdentityError> {
     let issuer = identity::load_authority(dir)?;
     let key = super::generate_key()?;
-    let mut certificate = certificate_params(cluster, node)?
+    let mut chain_pem = certificate_params(cluster, node)?
         .signed_by(&key, &issuer)?
         .pem();
 
@@ -95,15 +97,15 @@ pub fn issue(
     voucher_issuer
         .distinguished_name
         .push(DnType::CommonName, "Ringfort member");
-    certificate += &certificate_params(cluster, node)?
+    chain_pem += &certificate_params(cluster, node)?
         .signed_by(&key, &Issuer::new(voucher_issuer, read_local_key(dir)?))?
         .pem();
-    certificate += &read_vouchers(dir, VOUCHERS_MAX - 1)?;
+    chain_pem += &read_vouchers(dir, VOUCHERS_MAX - 1)?;
 
-    let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?;
+    let ca_pem = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?;
     Ok(PeerCredentials {
-        authority,
-        certificate,
+        ca_certificates: ca_pem,
+        certificate_chain: chain_pem,
         key: Redacted::new(key.serialize_pem()),
     })
 }
@@ -181,20 +183,23 @@ mod tests {
         let node_identity = identity::create(dir.path(), "n1").unwrap();
         let credentials = read(dir.path(), &node_identity).unwrap();
         assert_eq!(
-            cluster_and_node_ids(&credentials.certificate),
+            cluster_and_node_ids(&credentials.certificate_chain),
             Some((node_identity.cluster, NodeId(1)))
         );
         assert_eq!(
-            read(dir.path(), &node_identity).unwrap().certificate,
-            credentials.certificate,
+            read(dir.path(), &node_identity).unwrap().certificate_chain,
+            credentials.certificate_chain,
             "issued once"
         );
         let other_credentials = issue(dir.path(), node_identity.cluster, NodeId(7)).unwrap();
         assert_eq!(
-            cluster_and_node_ids(&other_credentials.certificate),
+            cluster_and_node_ids(&other_credentials.certificate_chain),
             Some((node_identity.cluster, NodeId(7)))
         );
-        assert_eq!(other_credentials.authority, credentials.authority);
+        assert_eq!(
+            other_credentials.ca_certificates,
+            credentials.ca_certificates
+        );
         assert!(!format!("{other_credentials:?}").contains("PRIVATE"));
     }
 
@@ -217,13 +222,13 @@ mod tests {
         std::fs::write(dir.path().join(CERTIFICATE_FILE), &old_certificate).unwrap();
         let reissued = read(dir.path(), &node_identity).unwrap();
         assert_eq!(
-            cluster_and_node_ids(&reissued.certificate),
+            cluster_and_node_ids(&reissued.certificate_chain),
             Some((node_identity.cluster, NodeId(1)))
         );
         assert_eq!(reissued.key.reveal(), credentials.key.reveal());
         assert_eq!(
             std::fs::read_to_string(dir.path().join(CERTIFICATE_FILE)).unwrap(),
-            reissued.certificate
+            reissued.certificate_chain
         );
     }
 }

@@ -282,8 +282,9 @@ mod tests {
             assert!(!dir.join(NEW_AUTHORITY_FILE).exists());
             assert!(find(dir, new_hash).unwrap() == Some(pem));
             let credentials = peer::read(dir, &node_identity).unwrap();
-            let [node_certificate, authority] = [&credentials.certificate, &credentials.authority]
-                .map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap());
+            let [node_certificate, authority] =
+                [&credentials.certificate_chain, &credentials.ca_certificates]
+                    .map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap());
             assert_eq!(
                 certificate::parse_fields(&node_certificate).unwrap().issuer,
                 certificate::parse_fields(&authority).unwrap().issuer
@@ -294,7 +295,7 @@ mod tests {
                     .public_key,
                 original_public_key
             );
-            assert!(credentials.authority.ends_with(&old_pem));
+            assert!(credentials.ca_certificates.ends_with(&old_pem));
             assert!(perform_step(dir, new_hash, TrustStep::Finish).unwrap());
             assert!(other_trusted_authority(dir).unwrap().is_none());
             assert!(is_current_or_former(dir, certificate_sha256(&old_pem).unwrap()).unwrap());

@@ -74,7 +74,7 @@ pub fn issue(
     names: &[String],
     now_ms: u64,
 ) -> Result<Vec<u8>, IdentityError> {
-    let _switch_guard = identity::replacement::complete_switch_and_lock(dir)?;
+    let _authority_replacement_lock = identity::replacement::complete_switch_and_lock(dir)?;
     let issuer = identity::load_authority(dir)?;
 
     let mut params = CertificateParams::new(names)?;

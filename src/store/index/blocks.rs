@@ -40,7 +40,7 @@ pub(super) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     {
         match file.read_exact_at(sector, offset) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => sector.fill(0),
-            read => read?,
+            read_result => read_result?,
         }
     }
     Ok(bytes)
@@ -48,11 +48,11 @@ pub(super) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Splits the data section of a table file into intact blocks and damaged parts, in file order.
 pub(super) fn read_pieces(file_bytes: &[u8]) -> impl Iterator<Item = TablePiece> {
-    let mut unread = Some(file_bytes);
+    let mut unread_bytes = Some(file_bytes);
     std::iter::from_fn(move || {
-        let from_block_start = unread.take()?;
+        let from_block_start = unread_bytes.take()?;
         let Ok(header) = Header::decode_from(&mut &*from_block_start) else {
-            unread = find_next_header(from_block_start);
+            unread_bytes = find_next_header(from_block_start);
             return Some(TablePiece::Damaged);
         };
         if header.block_type != BlockType::Data {
@@ -64,7 +64,7 @@ pub(super) fn read_pieces(file_bytes: &[u8]) -> impl Iterator<Item = TablePiece>
         else {
             return Some(TablePiece::Damaged);
         };
-        unread = Some(after_block);
+        unread_bytes = Some(after_block);
         Some(decode_block(block).map_or(TablePiece::Damaged, TablePiece::Entries))
     })
 }

@@ -196,13 +196,13 @@ impl<'a> Repairer<'a> {
         manifest: &Manifest,
         should_check: impl Fn(ListedTable) -> bool,
     ) -> Result<bool, IndexError> {
-        let files = TableFiles::new(&self.keyspace_dir);
+        let table_files = TableFiles::new(&self.keyspace_dir);
         let mut damaged_ids = BTreeSet::new();
         for listed_table in manifest
             .tables()
             .filter(|listed_table| should_check(**listed_table))
         {
-            if !files.is_intact(*listed_table)? {
+            if !table_files.is_intact(*listed_table)? {
                 damaged_ids.insert(listed_table.id);
             }
         }
@@ -251,9 +251,9 @@ impl<'a> Repairer<'a> {
 
     /// Repairs a tree that failed to open, and opens it. The cheapest repair is tried first.
     fn repair_and_open(&mut self, cause: &IndexError) -> Result<FjallIndex, IndexError> {
-        let files = TableFiles::new(&self.keyspace_dir);
+        let table_files = TableFiles::new(&self.keyspace_dir);
         let is_unreadable = |listed_table| {
-            files
+            table_files
                 .open(listed_table)
                 .and_then(|table| journal_position_in(std::slice::from_ref(&table)))
                 .is_err()
@@ -294,9 +294,9 @@ fn read_up_to_date_manifest(
     // An unlisted table does not prove that the manifest is outdated, because a killed process
     // leaves such tables too. Those are harmless: each is unfinished, was already merged, or holds
     // only writes that the journal replays.
-    let files = TableFiles::new(keyspace_dir);
+    let table_files = TableFiles::new(keyspace_dir);
     let next_group_of = |id: TableId| {
-        journal_position_in(&[files.open_unlisted(id).ok()?])
+        journal_position_in(&[table_files.open_unlisted(id).ok()?])
             .ok()?
             .map(|position| position.next_group)
     };
@@ -366,15 +366,15 @@ pub fn examine(
             DB_DIR
         })
         .join(KEYSPACE_DIR);
-    let files = TableFiles::new(&keyspace_dir);
+    let table_files = TableFiles::new(&keyspace_dir);
     let mut intact_tables = Vec::new();
     let mut damaged_tables = Vec::new();
 
     for listed_table in read_up_to_date_manifest(&keyspace_dir, checkpoint_group)?.tables() {
-        if files.is_intact(*listed_table)? {
-            intact_tables.push(files.open(*listed_table)?);
+        if table_files.is_intact(*listed_table)? {
+            intact_tables.push(table_files.open(*listed_table)?);
         } else {
-            let path = files.path(listed_table.id);
+            let path = table_files.path(listed_table.id);
             let bytes = blocks::read_file(&path).map_err(|error| from_io(&error))?;
             let has_lost_entries =
                 blocks::read_pieces(&bytes).any(|piece| matches!(piece, TablePiece::Damaged));
@@ -425,11 +425,11 @@ pub fn visit_salvaged(
     };
     repairer.salvage_tables(&manifest, |_| true)?;
 
-    let files = TableFiles::new(&repairer.keyspace_dir);
+    let table_files = TableFiles::new(&repairer.keyspace_dir);
     let manifest = Manifest::read(&repairer.keyspace_dir)?;
     let tables = manifest
         .tables()
-        .map(|listed_table| files.open(*listed_table))
+        .map(|listed_table| table_files.open(*listed_table))
         .collect::<Result<Vec<_>, _>>()?;
     for entry in tables::newest_values(&tables) {
         let entry = entry?;

@@ -143,9 +143,10 @@ impl FjallIndex {
     }
 
     pub(crate) fn open_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
-        let start = || prepare_to_open(dir).and_then(|()| Self::start(dir, cache_bytes));
+        let prepare_and_start =
+            || prepare_to_open(dir).and_then(|()| Self::start(dir, cache_bytes));
 
-        let index = start()?;
+        let index = prepare_and_start()?;
         if index
             .database
             .lock()
@@ -160,7 +161,7 @@ impl FjallIndex {
         if let Err(error) = super::migrate::replace_settings(dir) {
             tracing::warn!(%error, "the index keeps the settings of an older release until the next start");
         }
-        start()
+        prepare_and_start()
     }
 
     fn start(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {

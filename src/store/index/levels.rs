@@ -29,14 +29,14 @@ const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 const LEVEL_0_TABLES_MAX: usize = 4;
 /// Level 0 is merged into itself if a merge into the next level would have an input more than this
 /// many times the size of level 0.
-const LEVEL_0_SHARE_DIVISOR: u64 = 8;
+const SELF_MERGE_SIZE_RATIO: u64 = 8;
 /// Level 0 is merged into itself only while it is also smaller than this.
 const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
 /// Ringfort avoids starting a merge with a larger input than this, if it has an alternative. Merges
 /// that the engine plans are not limited.
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// During a long merge, a helper thread flushes the sealed memtables at this interval.
-const FLUSH_DELAY_MAX: Duration = Duration::from_millis(500);
+const BACKGROUND_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Lets the engine drop every replaced version of a key, whatever its sequence number. That is safe
 /// because a read needs only the newest version, and a scan holds its own references to the tables.
 const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
@@ -143,7 +143,7 @@ impl Levels {
                 // Even a tiny table of level 0 spans the whole key range, so merging it down would
                 // rewrite the whole next level.
                 let is_level_0_small = total_file_bytes(&level_0_tables)
-                    < LEVEL_0_SELF_MERGE_BYTES_MAX.min(input_bytes / LEVEL_0_SHARE_DIVISOR);
+                    < LEVEL_0_SELF_MERGE_BYTES_MAX.min(input_bytes / SELF_MERGE_SIZE_RATIO);
                 if is_level_0_small
                     && level_0_tables.iter().any(is_input)
                     && self.compact_if_room(total_file_bytes(&level_0_tables), || {
@@ -179,7 +179,7 @@ impl Levels {
 
     /// Merges all tables into the last level, which also drops tombstones.
     pub(super) fn merge_all(&self, live_bytes: u64) -> Result<CompactionOutcome> {
-        let merge = || self.publish(self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS));
+        let merge = || self.publish_view(self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS));
         self.compact_if_room(live_bytes, || self.with_background_flushes(merge))
     }
 
@@ -352,12 +352,12 @@ impl Levels {
     }
 
     fn run_strategy(&self, strategy: impl CompactionStrategy + 'static) -> Result<()> {
-        self.publish(self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS))
+        self.publish_view(self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS))
     }
 
     /// Ends a compaction by publishing a new view (the list of tables that readers use). The input
     /// files are deleted once no reader holds the old view.
-    fn publish(&self, result: Result<()>) -> Result<()> {
+    fn publish_view(&self, result: Result<()>) -> Result<()> {
         self.guard
             .is_merge_finishing
             .store(false, Ordering::Release);
@@ -379,7 +379,7 @@ impl Levels {
             let flusher = thread::Builder::new()
                 .name("flusher".to_owned())
                 .spawn_scoped(scope, move || {
-                    while stop_receiver.recv_timeout(FLUSH_DELAY_MAX)
+                    while stop_receiver.recv_timeout(BACKGROUND_FLUSH_INTERVAL)
                         == Err(RecvTimeoutError::Timeout)
                     {
                         self.flush()?;

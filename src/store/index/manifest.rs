@@ -208,7 +208,7 @@ fn decode_table(rest: &mut &[u8]) -> Option<ListedTable> {
 
 /// Returns the bytes of the current manifest. Fails with `Corrupt` if it is missing or damaged.
 pub(super) fn read_verified_bytes(keyspace_dir: &Path) -> Result<Vec<u8>, IndexError> {
-    let read = |name: &str| {
+    let read_file = |name: &str| {
         fs::read(keyspace_dir.join(name)).map_err(|error| match from_io(&error) {
             IndexError::Corrupt { detail } => corruption_error(
                 keyspace_dir,
@@ -220,7 +220,7 @@ pub(super) fn read_verified_bytes(keyspace_dir: &Path) -> Result<Vec<u8>, IndexE
         })
     };
 
-    let current_file = read(CURRENT_FILE)?;
+    let current_file = read_file(CURRENT_FILE)?;
     let manifest_number = current_file
         .get(..8)
         .and_then(|bytes| bytes.try_into().ok())
@@ -240,7 +240,7 @@ pub(super) fn read_verified_bytes(keyspace_dir: &Path) -> Result<Vec<u8>, IndexE
 
     // Damage to the manifest changes about half the bits of its hash. A difference of one bit means
     // that only the stored checksum is damaged, so the manifest is accepted.
-    let manifest_bytes = read(&format!("v{manifest_number}"))?;
+    let manifest_bytes = read_file(&format!("v{manifest_number}"))?;
     if (xxh3_128(&manifest_bytes) ^ checksum).count_ones() > 1 {
         return Err(corruption_error(
             keyspace_dir,

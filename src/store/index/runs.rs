@@ -18,7 +18,7 @@ const VERSION: u8 = 1;
 
 pub(super) struct RunsFile {
     path: PathBuf,
-    run: u64,
+    run_id: u64,
     runs: Mutex<Runs>,
     /// Serializes the writes of the file, so that readers of `runs` never wait for the disk.
     write_lock: Mutex<()>,
@@ -42,7 +42,7 @@ impl RunsFile {
 
         Ok(Self {
             path,
-            run: rng::nonzero_u64()?,
+            run_id: rng::nonzero_u64()?,
             runs: Mutex::new(runs),
             write_lock: Mutex::new(()),
         })
@@ -55,12 +55,12 @@ impl RunsFile {
     /// Returns the position of `seqno` in this run. May write and sync the file.
     pub fn issue(&self, seqno: u64) -> io::Result<Position> {
         let position = Position {
-            run: self.run,
+            run: self.run_id,
             seqno,
         };
 
         let _write_guard = self.write_lock.lock();
-        if let Some(runs) = self.runs().reserving(position) {
+        if let Some(runs) = self.runs().with_reservation_for(position) {
             let bytes = codec::encode_checked(VERSION, FILE_NAME.as_bytes(), &runs);
             data_dir::write_atomically(&self.path, &bytes)?;
             *self.runs.lock() = runs;

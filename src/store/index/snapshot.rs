@@ -14,9 +14,9 @@ use crate::journal::writer::RecordBytes;
 
 /// A listing also returns every Nth entry of a table, changed or not. The caller can thus stop at a
 /// deadline even in a long stretch of unchanged entries.
-const ENTRIES_PER_PROGRESS: usize = 4096;
+const PROGRESS_ENTRY_INTERVAL: usize = 4096;
 
-type Source = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + Send>;
+type EntryIterator = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + Send>;
 
 /// Pins one version of the tree. fjall's own snapshots would also keep every later memtable in
 /// memory.
@@ -76,58 +76,60 @@ impl TreeSnapshot {
             .map(|entry| entry.value.into()))
     }
 
-    /// Lists the entries whose sequence number is at least `since`, plus a sample of unchanged
-    /// keys. The snapshot must outlive the listing, because the listing opens the table files
-    /// lazily.
-    pub(crate) fn changes_since(&self, since: SeqNo) -> ChangeListing {
+    /// Lists the entries whose sequence number is at least `since_seqno`, plus a sample of
+    /// unchanged keys. The snapshot must outlive the listing, because the listing opens the table
+    /// files lazily.
+    pub(crate) fn changes_since(&self, since_seqno: SeqNo) -> ChangeListing {
         // A memtable's iterator borrows the memtable, so copy the entries. That copies no large
         // value, because values are reference-counted.
-        let entries_of = |memtable: &Memtable, seqno_limit| -> Source {
+        let entries_of = |memtable: &Memtable, seqno_limit| -> EntryIterator {
             let entries = memtable
                 .iter()
-                .filter(|entry| (since..seqno_limit).contains(&entry.key.seqno));
+                .filter(|entry| (since_seqno..seqno_limit).contains(&entry.key.seqno));
             Box::new(Vec::from_iter(entries).into_iter().map(Ok))
         };
         let memtables = self
             .view
             .memtables()
-            .filter(|memtable| memtable.get_highest_seqno() >= Some(since))
+            .filter(|memtable| memtable.get_highest_seqno() >= Some(since_seqno))
             .map(|memtable| entries_of(memtable, self.seqno_limit))
             .chain([entries_of(&self.pending, SeqNo::MAX)]);
 
-        let runs = self.view.runs().map(|run| -> Source {
+        let runs = self.view.runs().map(|run| -> EntryIterator {
             let newer_tables = run
                 .iter()
-                .filter(|table| table.get_highest_seqno() >= since);
+                .filter(|table| table.get_highest_seqno() >= since_seqno);
             let newer_tables = Vec::from_iter(newer_tables.cloned()).into_iter();
-            Box::new(newer_tables.flat_map(move |table| newer_entries(&table, since)))
+            Box::new(newer_tables.flat_map(move |table| newer_entries(&table, since_seqno)))
         });
 
         ChangeListing {
             entries: Merger::new(memtables.chain(runs).collect()),
-            since,
+            since_seqno,
             last_key: None,
         }
     }
 }
 
-/// Returns a table's entries whose sequence number is at least `since`, bypassing the block cache.
-/// Also returns a sample of the older entries, so that the listing can report its progress.
-fn newer_entries(table: &Table, since: SeqNo) -> Source {
+/// Returns a table's entries whose sequence number is at least `since_seqno`, bypassing the block
+/// cache. Also returns a sample of the older entries, so that the listing can report its progress.
+fn newer_entries(table: &Table, since_seqno: SeqNo) -> EntryIterator {
     let entries = match table.scan() {
         Ok(entries) => entries,
         Err(error) => return Box::new(std::iter::once(Err(error))),
     };
     Box::new(entries.enumerate().filter_map(move |(index, entry)| {
-        let is_old = entry.as_ref().is_ok_and(|entry| entry.key.seqno < since);
-        (!is_old || index % ENTRIES_PER_PROGRESS == 0).then_some(entry)
+        let is_old = entry
+            .as_ref()
+            .is_ok_and(|entry| entry.key.seqno < since_seqno);
+        (!is_old || index % PROGRESS_ENTRY_INTERVAL == 0).then_some(entry)
     }))
 }
 
 /// Iterates in key order. Each key is returned at most once.
 pub struct ChangeListing {
-    entries: Merger<Source>,
-    since: SeqNo,
+    entries: Merger<EntryIterator>,
+    since_seqno: SeqNo,
     last_key: Option<UserKey>,
 }
 
@@ -155,7 +157,7 @@ impl Iterator for ChangeListing {
             }
             self.last_key = Some(key.clone());
 
-            let is_changed = entry.key.seqno >= self.since && !entry.is_tombstone();
+            let is_changed = entry.key.seqno >= self.since_seqno && !entry.is_tombstone();
             return Some(Ok(ListedEntry {
                 key: key.into(),
                 change: is_changed.then(|| (entry.key.seqno, entry.value.into())),

@@ -17,7 +17,7 @@ use crate::index::IndexError;
 use crate::index::fjall::from_io;
 use crate::index::manifest::ListedTable;
 
-const PAGE_BYTES: usize = 1024 * 1024;
+const READ_CHUNK_BYTES: usize = 1024 * 1024;
 /// Direct I/O needs a buffer that is aligned to the device's blocks.
 const DIRECT_IO_ALIGNMENT: usize = 4096;
 
@@ -53,22 +53,22 @@ impl TableCheck {
         self.manifest_entry.id
     }
 
-    /// Hashes the next `PAGE_BYTES` of the file. Returns the number of bytes read and the check to
-    /// continue with, which is `None` once the whole file is verified. Fails with `Corrupt` if the
-    /// file is damaged.
-    pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
-        let page = read_uncached(&self.path, self.offset, PAGE_BYTES).map_err(|error| {
+    /// Hashes the next `READ_CHUNK_BYTES` of the file. Returns the number of bytes read and the
+    /// check to continue with, which is `None` once the whole file is verified. Fails with
+    /// `Corrupt` if the file is damaged.
+    pub fn verify_next_chunk(mut self) -> Result<(u64, Option<Self>), IndexError> {
+        let chunk = read_uncached(&self.path, self.offset, READ_CHUNK_BYTES).map_err(|error| {
             match Errno::from_io_error(&error) {
                 Some(Errno::IO) => self.corruption_error(error),
                 _ => from_io(&error),
             }
         })?;
-        let page_len = page.len();
-        self.hasher.update(&page);
-        self.offset += page_len as u64;
+        let chunk_len = chunk.len();
+        self.hasher.update(&chunk);
+        self.offset += chunk_len as u64;
 
-        if page_len > 0 {
-            Ok((page_len as u64, Some(self)))
+        if chunk_len > 0 {
+            Ok((chunk_len as u64, Some(self)))
         } else if self.hasher.digest128() == self.manifest_entry.checksum {
             Ok((0, None))
         } else {
@@ -79,7 +79,7 @@ impl TableCheck {
     /// Reads the rest of the file, and returns whether the file is intact.
     pub(super) fn verify_to_end(mut self) -> Result<bool, IndexError> {
         loop {
-            match self.read_page() {
+            match self.verify_next_chunk() {
                 Ok((_, Some(check))) => self = check,
                 Ok((_, None)) => return Ok(true),
                 Err(IndexError::Corrupt { .. }) => return Ok(false),

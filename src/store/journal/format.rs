@@ -16,7 +16,7 @@
 //! header contains the previous group's chain hash and body checksum, so by induction the hash
 //! covers all earlier groups.
 //!
-//! The tag is a random number that identifies the journal. Bytes that another journal left in
+//! The tag holds `journal_id`, the random id of the journal. Bytes that another journal left in
 //! reused disk blocks have a different tag, and are rejected.
 
 use crate::journal::Position;
@@ -60,9 +60,9 @@ pub fn parse_segment_name(name: &str) -> Option<u64> {
     (segment_name(number) == name).then_some(number)
 }
 
-pub fn encode_segment_header(tag: u64, segment_number: u64, size_bytes: u64) -> Vec<u8> {
+pub fn encode_segment_header(journal_id: u64, segment_number: u64, size_bytes: u64) -> Vec<u8> {
     let mut bytes = SEGMENT_MAGIC.to_vec();
-    bytes.extend_from_slice(&tag.to_le_bytes());
+    bytes.extend_from_slice(&journal_id.to_le_bytes());
     bytes.extend_from_slice(&segment_number.to_le_bytes());
     bytes.extend_from_slice(&size_bytes.to_le_bytes());
     finish_header(bytes)
@@ -88,7 +88,7 @@ pub fn record_bytes(len: usize) -> usize {
 /// Encodes a group to be written at `start`. Returns its bytes, and the position after it in the
 /// same segment. Panics if the records exceed the size limit of a group.
 pub fn encode_group<'a>(
-    tag: u64,
+    journal_id: u64,
     start: Position,
     flags: u32,
     records: impl IntoIterator<Item = &'a [u8]> + Clone,
@@ -120,7 +120,7 @@ pub fn encode_group<'a>(
         body_crc,
     };
 
-    let header_bytes = encode_group_header(tag, &header);
+    let header_bytes = encode_group_header(journal_id, &header);
     if let Some(header_slot) = bytes.get_mut(..GROUP_HEADER_BYTES) {
         header_slot.copy_from_slice(&header_bytes);
     }
@@ -145,7 +145,7 @@ fn checked_len(len: usize) -> u32 {
     }
 }
 
-fn encode_group_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
+fn encode_group_header(journal_id: u64, header: &GroupHeader) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES);
     bytes.extend_from_slice(GROUP_MAGIC.as_slice());
     bytes.extend_from_slice(&header.body_len.to_le_bytes());
@@ -153,7 +153,7 @@ fn encode_group_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
     bytes.extend_from_slice(&header.record_count.to_le_bytes());
     bytes.extend_from_slice(&header.flags.to_le_bytes());
     bytes.extend_from_slice(&header.chain_hash);
-    bytes.extend_from_slice(&tag.to_le_bytes());
+    bytes.extend_from_slice(&journal_id.to_le_bytes());
     bytes.extend_from_slice(&header.body_crc.to_le_bytes());
     finish_header(bytes)
 }
@@ -171,8 +171,8 @@ pub fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
         .map_or(0, |last_nonzero_index| last_nonzero_index + 1)
 }
 
-/// Returns `None` unless the bytes are a valid group header of the journal with this tag.
-pub fn decode_group_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
+/// Returns `None` unless the bytes are a valid group header of the journal with this id.
+pub fn decode_group_header(journal_id: u64, bytes: &[u8]) -> Option<GroupHeader> {
     let bytes: &[u8; GROUP_HEADER_BYTES] = bytes.first_chunk()?;
     if !bytes.starts_with(GROUP_MAGIC) {
         return None;
@@ -188,7 +188,7 @@ pub fn decode_group_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
     };
     // Re-encode the header and compare it. This verifies the tag, the zero padding and the
     // checksum.
-    (encode_group_header(tag, &header).as_slice() == bytes).then_some(header)
+    (encode_group_header(journal_id, &header).as_slice() == bytes).then_some(header)
 }
 
 /// A group that passed all checks.
@@ -204,8 +204,8 @@ pub struct Group<'a> {
 
 /// Decodes the group at the start of `bytes`, or returns `None` if it is invalid. The caller must
 /// check the group's number and chain hash.
-pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
-    let header = decode_group_header(tag, bytes)?;
+pub fn decode_group(journal_id: u64, bytes: &[u8]) -> Option<Group<'_>> {
+    let header = decode_group_header(journal_id, bytes)?;
     let body_len = usize::try_from(header.body_len).ok()?;
     let padded_body = bytes
         .get(GROUP_HEADER_BYTES..GROUP_HEADER_BYTES + body_len.next_multiple_of(GROUP_ALIGN))?;

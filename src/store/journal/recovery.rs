@@ -243,7 +243,7 @@ pub fn create_with_first_group<D: Disk>(
         log::prepare_segment(&*disk, identity.journal_id, 1, sizes.first_segment_bytes)
             .map_err(to_no_space_error)?;
 
-    let initial_chain = ringfort_base::checksum::sha256_16(&[
+    let initial_chain_hash = ringfort_base::checksum::sha256_16(&[
         b"ringfort journal",
         &identity.journal_id.to_le_bytes(),
     ]);
@@ -251,7 +251,7 @@ pub fn create_with_first_group<D: Disk>(
         segment_number: 1,
         offset: format::SEGMENT_HEADER_BYTES as u64,
         group_number: first_group,
-        chain_hash: initial_chain,
+        chain_hash: initial_chain_hash,
     };
 
     let superblock = Superblock {
@@ -374,7 +374,7 @@ impl<D: Disk> SegmentScan<'_, D> {
 
     fn check_segment_header(
         &self,
-        name: &str,
+        segment_file_name: &str,
         number: u64,
         bytes: &[u8],
     ) -> Result<(), JournalError> {
@@ -383,7 +383,7 @@ impl<D: Disk> SegmentScan<'_, D> {
             Ok(())
         } else {
             Err(JournalError::corrupt(
-                name,
+                segment_file_name,
                 "its header does not fit its name, length or journal",
             ))
         }
@@ -419,8 +419,13 @@ impl<D: Disk> SegmentScan<'_, D> {
 
     /// Checks that the journal may end at `position`, where no valid group was found. An unfinished
     /// write is accepted. Any sign of lost groups fails with `Corrupt`.
-    fn check_end(&self, name: &str, bytes: &[u8], position: Position) -> Result<(), JournalError> {
-        let location = format!("{name} at byte {}", position.offset);
+    fn check_end(
+        &self,
+        segment_file_name: &str,
+        bytes: &[u8],
+        position: Position,
+    ) -> Result<(), JournalError> {
+        let location = format!("{segment_file_name} at byte {}", position.offset);
         let end_offset = usize::try_from(position.offset).unwrap_or(usize::MAX);
         let mut later_groups = group_headers(self.superblock.tag, bytes, end_offset)
             .filter(|(_, header)| header.group_number > position.group_number);
@@ -558,8 +563,8 @@ impl<D: Disk> SegmentScan<'_, D> {
     }
 
     /// Removes the segments before the checkpoint, in case a crash interrupted their removal.
-    fn remove_segments_before(&self, first_needed: u64) -> Result<(), JournalError> {
-        for number in self.segment_numbers.range(..first_needed) {
+    fn remove_segments_before(&self, first_needed_number: u64) -> Result<(), JournalError> {
+        for number in self.segment_numbers.range(..first_needed_number) {
             self.disk
                 .remove(&format::segment_name(*number))
                 .map_err(JournalError::io("removing an old segment"))?;
@@ -574,7 +579,7 @@ fn is_zero_from(bytes: &[u8], offset: u64) -> bool {
 
 /// Every valid group header at or after `start`, with its offset.
 pub(super) fn group_headers(
-    tag: u64,
+    journal_id: u64,
     bytes: &[u8],
     start: usize,
 ) -> impl Iterator<Item = (usize, format::GroupHeader)> + '_ {
@@ -586,7 +591,7 @@ pub(super) fn group_headers(
         .filter_map(move |offset| {
             Some((
                 offset,
-                format::decode_group_header(tag, bytes.get(offset..)?)?,
+                format::decode_group_header(journal_id, bytes.get(offset..)?)?,
             ))
         })
 }

@@ -93,12 +93,12 @@ fn read_segment(
     groups: &mut RecordsByGroup,
     damaged_groups: &mut RecordsByGroup,
 ) {
-    let mut previous_end = format::SEGMENT_HEADER_BYTES;
+    let mut previous_group_end = format::SEGMENT_HEADER_BYTES;
 
     for (offset, header) in recovery::group_headers(tag, bytes, 0) {
         // Any bytes between the previous group and this header belong to one or more groups with
         // damaged headers. Store their records under the group number that precedes this header's.
-        if let Some(body) = bytes.get(previous_end + format::GROUP_HEADER_BYTES..offset)
+        if let Some(body) = bytes.get(previous_group_end + format::GROUP_HEADER_BYTES..offset)
             && header.group_number > 1
             && !groups.contains_key(&(header.group_number - 1))
         {
@@ -122,7 +122,7 @@ fn read_segment(
             records.resize(header.record_count as usize, Vec::new());
             damaged_groups.insert(header.group_number, records);
         }
-        previous_end = offset + len;
+        previous_group_end = offset + len;
     }
 }
 

@@ -144,10 +144,10 @@ pub fn read<F: DiskFile>(file: &F) -> Result<StoredSuperblock, JournalError> {
 
     let bytes = disk::read_exact_at(file, 0, 2 * SLOT_BYTES)
         .map_err(JournalError::io("reading the superblock"))?;
-    let (first_slot, second_slot) = bytes.split_at(SLOT_BYTES);
+    let (first_slot_bytes, second_slot_bytes) = bytes.split_at(SLOT_BYTES);
     let (superblock, slot, problem) = match (
-        Superblock::decode(first_slot),
-        Superblock::decode(second_slot),
+        Superblock::decode(first_slot_bytes),
+        Superblock::decode(second_slot_bytes),
     ) {
         (Some(first_copy), Some(second_copy)) if first_copy == second_copy => (first_copy, 0, None),
         (Some(first_copy), Some(second_copy)) if first_copy.sequence >= second_copy.sequence => {

@@ -15,7 +15,7 @@ use crate::journal::{JournalError, RecoveryReport, SegmentSizes, format, recover
 use ringfort_base::id::{ClusterId, NodeId};
 
 /// The journal id that these tests use by default. In production it is random.
-const TAG: u64 = 0x7461_6773;
+const JOURNAL_ID: u64 = 0x7461_6773;
 
 /// The records of one commit group: a batch that is written and synced together.
 type Records = Vec<Vec<u8>>;
@@ -36,12 +36,12 @@ impl OpenedJournal {
     }
 }
 
-fn journal_identity(tag: u64) -> JournalIdentity {
+fn journal_identity(journal_id: u64) -> JournalIdentity {
     JournalIdentity {
         cluster: ClusterId(7),
         node: NodeId(9),
         generation: 0,
-        journal_id: tag,
+        journal_id,
     }
 }
 
@@ -55,7 +55,7 @@ fn open(disk: &MemoryDisk, sizes: SegmentSizes) -> Result<OpenedJournal, Journal
     let (log, report) = recovery::open(
         Arc::new(disk.clone()),
         sizes,
-        Some(journal_identity(TAG)),
+        Some(journal_identity(JOURNAL_ID)),
         replay,
     )?;
     Ok(OpenedJournal {

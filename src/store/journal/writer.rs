@@ -84,6 +84,7 @@ pub trait CommitListener: Send + 'static {
 pub struct Stats {
     /// The number of groups made durable, excluding idle marks.
     pub groups: AtomicU64,
+    /// The number of records made durable.
     pub records: AtomicU64,
     /// Bytes of records made durable.
     pub bytes: AtomicU64,
@@ -122,6 +123,7 @@ struct Queue<F> {
     is_closed: bool,
 }
 
+/// The state that a [`Journal`] shares with its threads.
 struct Shared<F> {
     queue: Mutex<Queue<F>>,
     writer_wakeup: Condvar,
@@ -222,15 +224,15 @@ impl<D: Disk> Journal<D> {
         }
 
         let mut queue = self.shared.lock();
-        let bytes = lengths.iter().sum::<usize>();
+        let total_bytes = lengths.iter().sum::<usize>();
         if queue.is_closed {
             return Err(SubmitError::Closed);
         }
-        if queue.queued_bytes + bytes > JOURNAL_QUEUE_BYTES_MAX {
+        if queue.queued_bytes + total_bytes > JOURNAL_QUEUE_BYTES_MAX {
             return Err(SubmitError::Busy);
         }
 
-        queue.queued_bytes += bytes;
+        queue.queued_bytes += total_bytes;
         queue.next_sequence += N as u64;
         let sequence = queue.next_sequence - 1;
         for (record, ack) in records {

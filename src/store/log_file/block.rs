@@ -112,7 +112,7 @@ impl Block {
 
 /// Decodes an index file. Stops at the first entry that is damaged, is empty, does not start where
 /// the previous block ends, or extends past the segment's end.
-pub fn decode_all(index_bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
+pub fn decode_all(index_bytes: &[u8], segment_len: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut previous_end = 0;
     for entry in index_bytes.as_chunks::<ENTRY_BYTES>().0 {
@@ -121,7 +121,7 @@ pub fn decode_all(index_bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
         };
         if block.offset != previous_end
             || block.bytes == 0
-            || u64::from(block.end_offset()) > segment_bytes
+            || u64::from(block.end_offset()) > segment_len
         {
             break;
         }

@@ -251,10 +251,10 @@ impl Reader {
 
     /// The total size of all segments, excluding their indexes.
     pub fn total_bytes(&self) -> io::Result<u64> {
-        let sizes = segment_positions(&self.dir)?
+        let metadata_results = segment_positions(&self.dir)?
             .into_iter()
             .map(|segment_start| fs::metadata(log_path(&self.dir, segment_start)));
-        Ok(sizes
+        Ok(metadata_results
             .filter_map(Result::ok)
             .map(|metadata| metadata.len())
             .sum())

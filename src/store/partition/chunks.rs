@@ -62,7 +62,7 @@ impl DiskStore {
                 if needs_checkpoint {
                     self.index_progress.force_checkpoint();
                 }
-                collection.check_damage()?;
+                collection.check_not_damaged()?;
                 Ok(if collection.is_incomplete() {
                     CollectionProgress::OutOfSpace
                 } else {

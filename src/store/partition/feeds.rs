@@ -70,7 +70,7 @@ impl Feeds {
 
     fn remove_unpolled_feeds(&self, feeds: &mut BTreeMap<BucketId, (Feed, watch::Sender<()>)>) {
         let now_ms = MonotonicTime::now().as_millis();
-        feeds.retain(|_, (feed, _)| feed.prune_and_check_pollers(now_ms));
+        feeds.retain(|_, (feed, _)| feed.prune_and_has_pollers(now_ms));
         self.has_feeds.store(!feeds.is_empty(), Ordering::SeqCst);
     }
 

@@ -20,7 +20,7 @@ pub type ChangeLogEvent = (LogKey, Option<u64>);
 pub struct ChangeLogEvents {
     is_enabled: AtomicBool,
     events: Mutex<Vec<ChangeLogEvent>>,
-    change_sender: watch::Sender<()>,
+    new_events_notifier: watch::Sender<()>,
 }
 
 impl ChangeLogEvents {
@@ -48,7 +48,7 @@ impl ChangeLogEvents {
         let previous_event_count = events.len();
         events.extend(records.iter().filter_map(to_event));
         if events.len() > previous_event_count {
-            self.change_sender.send_replace(());
+            self.new_events_notifier.send_replace(());
         }
     }
 
@@ -65,6 +65,6 @@ impl ChangeLogEvents {
 
     /// Returns a receiver that is notified of new events.
     pub fn subscribe(&self) -> watch::Receiver<()> {
-        self.change_sender.subscribe()
+        self.new_events_notifier.subscribe()
     }
 }

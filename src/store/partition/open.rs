@@ -51,6 +51,7 @@ pub enum OpenError {
     WrongOwner { cluster: ClusterId, node: NodeId },
     #[error("{doing}: {source}")]
     Io {
+        /// The operation that failed, such as "starting a thread".
         doing: &'static str,
         source: std::io::Error,
     },
@@ -104,8 +105,8 @@ pub fn open_dir(
     on_poison: OnPoison,
 ) -> Result<(DiskStore, RecoveryReport), OpenError> {
     let OpenIndex {
-        index: tree,
-        gaps,
+        index,
+        gaps: lost_key_ranges,
         repairs,
     } = if owner.is_first_start {
         directory::create(index_dir)?
@@ -114,17 +115,17 @@ pub fn open_dir(
     };
 
     let db_dir = index_dir.join(directory::DB_DIR);
-    let recorded_position = tree.position()?;
-    let first_unapplied_group = summaries::saved_position_if_current(&db_dir, tree.last_seqno())?
+    let recorded_position = index.position()?;
+    let first_unapplied_group = summaries::saved_position_if_current(&db_dir, index.last_seqno())?
         .or(recorded_position.map(|position| position.next_group));
     let parts = IndexParts {
-        summaries: Summaries::open(Some(&db_dir), &tree)?,
+        summaries: Summaries::open(Some(&db_dir), &index)?,
         field_indexer: Indexer::open(
             Some(index_dir.join(FIELDS_DIR)),
             recorded_position.map_or(0, |position| position.fields_manifest_version),
         )?,
-        index: tree,
-        gaps,
+        index,
+        lost_key_ranges,
         first_unapplied_group,
     };
 
@@ -155,7 +156,7 @@ pub fn open<D: Disk, I: Index>(
         index,
         field_indexer: Indexer::open(None, 0)?,
         summaries,
-        gaps: Gaps::default(),
+        lost_key_ranges: Gaps::default(),
         first_unapplied_group: None,
     };
     open_with_parts(disk, sizes, parts, owner, on_poison)
@@ -165,8 +166,9 @@ pub fn open<D: Disk, I: Index>(
 struct IndexParts<I> {
     index: I,
     field_indexer: Indexer,
+    /// Each partition's totals and Merkle trees, and the times at which objects can be purged.
     summaries: Summaries,
-    gaps: Gaps,
+    lost_key_ranges: Gaps,
     /// The first commit group that the index may lack, if it is known.
     first_unapplied_group: Option<u64>,
 }
@@ -178,13 +180,18 @@ fn open_with_parts<D: Disk, I: Index>(
         index,
         mut field_indexer,
         summaries,
-        gaps,
+        lost_key_ranges,
         first_unapplied_group,
     }: IndexParts<I>,
     owner: StoreOwner,
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, RecoveryReport), OpenError> {
-    let io_error = |doing| move |source| OpenError::Io { doing, source };
+    let io_error = |operation| {
+        move |source| OpenError::Io {
+            doing: operation,
+            source,
+        }
+    };
     let shared = Arc::new(Shared {
         summaries,
         damage: DamageTracker::default(),
@@ -194,7 +201,7 @@ fn open_with_parts<D: Disk, I: Index>(
         partitions: empty_partitions(),
         overlay_bytes: AtomicUsize::new(0),
         index,
-        lost_key_ranges: gaps,
+        lost_key_ranges,
         is_actor_blocked: AtomicBool::new(false),
         are_files_missing: AtomicBool::new(false),
         enlarged_cache_partitions: Vec::new().into(),
@@ -212,12 +219,12 @@ fn open_with_parts<D: Disk, I: Index>(
         replay.catch_up_to_checkpoint(&superblock, first_unapplied_group)?;
     }
 
-    let journal_tag = rng::nonzero_u64().map_err(io_error("asking for randomness"))?;
+    let journal_id = rng::nonzero_u64().map_err(io_error("asking for randomness"))?;
     let journal_identity = recovery::JournalIdentity {
         cluster: owner.cluster,
         node: owner.node,
         generation: 0,
-        journal_id: journal_tag,
+        journal_id,
     };
     let journal_identity = owner.is_first_start.then_some(journal_identity);
     let (mut log, mut report) = recovery::open(

@@ -100,17 +100,20 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
     /// Fails if the index is ahead of the journal. Replaying such a journal would overwrite newer
     /// objects with older ones.
     fn refuse_outdated_journal(&self, superblock: &Superblock) -> Result<(), OpenError> {
-        let next_group = self
+        let index_next_group = self
             .shared
             .index
             .position()?
             .map_or(0, |position| position.next_group);
-        if next_group <= superblock.durable_group + 1 {
+        if index_next_group <= superblock.durable_group + 1 {
             return Ok(());
         }
 
         let (_, report) = recovery::replay_read_only(&**self.disk, &mut |_, _| Ok(()))?;
-        Ok(check_journal_reaches_index(report.last_group, next_group)?)
+        Ok(check_journal_reaches_index(
+            report.last_group,
+            index_next_group,
+        )?)
     }
 
     /// Replays the groups from `first_group` up to the checkpoint. If the journal no longer has

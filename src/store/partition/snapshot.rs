@@ -19,7 +19,7 @@ pub struct StoreSnapshot {
     pub scan: SnapshotScan,
     tree: Arc<TreeSnapshot>,
     /// The snapshot has every change below this sequence number.
-    complete_below: u64,
+    complete_below_seqno: u64,
     has_gaps: bool,
 }
 
@@ -52,7 +52,7 @@ impl DiskStore {
     pub fn take_snapshot(&self) -> StoreSnapshot {
         // Read the sequence number before the data, so that the snapshot includes every change
         // below it.
-        let complete_below = self.shared.index.tree().next_seqno();
+        let complete_below_seqno = self.shared.index.tree().next_seqno();
         let durable_sequence = self.journal.durable_sequence();
 
         // Read the overlay (the writes not yet applied to the index) before the index. A version
@@ -78,7 +78,7 @@ impl DiskStore {
 
         StoreSnapshot {
             tree,
-            complete_below,
+            complete_below_seqno,
             has_gaps: !gaps.is_empty(),
             scan: Box::new(move |from, to, visit| {
                 if gaps.iter().any(|gap| gap.overlaps(from, to)) {
@@ -99,15 +99,15 @@ impl DiskStore {
         snapshot.check_no_gaps()?;
 
         let tree = self.shared.index.tree();
-        let position = tree.issue_position(snapshot.complete_below)?;
-        let since_seqno = tree.runs().resolve(since).min(position.seqno);
+        let position = tree.issue_position(snapshot.complete_below_seqno)?;
+        let since_seqno = tree.runs().first_seqno_to_list(since).min(position.seqno);
         Ok((position, snapshot.tree.changes_since(since_seqno)))
     }
 
     /// Whether every chain of incremental backups has saved the object with this fingerprint
     /// (content hash). A chain's cursor records how far the chain has saved each node's changes.
     /// `positions` holds this node's entry in each cursor. May block on disk I/O.
-    pub fn is_behind_cursors(
+    pub fn is_in_every_backup_chain(
         &self,
         key: &IndexKey,
         fingerprint: u64,

@@ -472,15 +472,15 @@ impl RepairGuard<'_> {
 }
 
 /// The first journal group that the summaries saved in `dir` do not include. Returns `None` if the
-/// summaries are missing, or were not saved at `last_change`, the sequence number of the index's
-/// newest change.
+/// summaries are missing, or were not saved at `last_change_seqno`, the sequence number of the
+/// index's newest change.
 pub(crate) fn saved_position_if_current(
     dir: &Path,
-    last_change: Option<u64>,
+    last_change_seqno: Option<u64>,
 ) -> Result<Option<u64>, IndexError> {
     let saved = SummaryFile::new(Some(dir))?.read();
     Ok(saved
-        .filter(|saved| saved.last_change_sequence == last_change)
+        .filter(|saved| saved.last_change_sequence == last_change_seqno)
         .map(|saved| saved.next_journal_group))
 }
 

@@ -375,11 +375,11 @@ fn a_removed_key_stays_absent_after_a_restart() {
     }
     let actor = store.actor();
     fixture.faults.set_syncs_blocked(true);
-    let removal = store
+    let removal_result = store
         .update(&index_key("a"), |old, _| Decision::Remove(old.is_some()))
         .unwrap();
     assert_eq!(
-        (read(&store, "a").as_deref(), removal.1),
+        (read(&store, "a").as_deref(), removal_result.1),
         (Some("old"), true),
         "not durable yet"
     );
@@ -389,7 +389,7 @@ fn a_removed_key_stays_absent_after_a_restart() {
         .1;
     assert!(!update_sees_key, "the next one builds on nothing");
     fixture.faults.set_syncs_blocked(false);
-    removal.0.unwrap().wait_durable_blocking().unwrap();
+    removal_result.0.unwrap().wait_durable_blocking().unwrap();
     assert_eq!(
         (read(&store, "a"), read(&store, "b").as_deref()),
         (None, Some("old"))

@@ -220,7 +220,7 @@ impl DataDir {
     }
 
     /// The numbers of the absent keys, and the numbers of the keys that have an older version.
-    fn absent_and_outdated(&self, store: &DiskStore) -> (BTreeSet<u32>, BTreeSet<u32>) {
+    fn absent_and_outdated_keys(&self, store: &DiskStore) -> (BTreeSet<u32>, BTreeSet<u32>) {
         let read = |key_number: &u32| store.read(&key(*key_number)).unwrap();
         let absent = self
             .versions
@@ -412,8 +412,9 @@ fn keys_of_a_deleted_table_read_as_corrupt_until_the_loss_is_accepted() {
     }
     lost_keys.accept(&data_dir.path("index")).unwrap();
     let expected = ((595..600).collect(), (0..100).collect());
-    data_dir
-        .with_store(|data_dir, store| assert_eq!(data_dir.absent_and_outdated(store), expected));
+    data_dir.with_store(|data_dir, store| {
+        assert_eq!(data_dir.absent_and_outdated_keys(store), expected)
+    });
 }
 
 #[test]
@@ -478,11 +479,11 @@ fn an_older_index_catches_up_from_the_journal_or_reports_every_key_as_corrupt() 
     fs::remove_dir_all(data_dir.path("index")).unwrap();
     copy_files(&older_copy.path("index"), &data_dir.path("index"));
 
-    let mut with_trimmed_journal = data_dir.copy();
-    with_trimmed_journal.drop_checkpointed_groups();
+    let mut trimmed_journal_dir = data_dir.copy();
+    trimmed_journal_dir.drop_checkpointed_groups();
     data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
     for _restart in 0..2 {
-        with_trimmed_journal.with_store(|data_dir, store| {
+        trimmed_journal_dir.with_store(|data_dir, store| {
             assert_eq!(
                 (data_dir.corrupt_keys(store).len(), store.gaps().all().len()),
                 (600, 256)
@@ -525,7 +526,7 @@ fn a_flipped_bit_loses_only_its_block_and_exposes_no_older_value() {
             .unwrap();
         data_dir.with_store(|data_dir, store| {
             assert_eq!(
-                data_dir.absent_and_outdated(store),
+                data_dir.absent_and_outdated_keys(store),
                 (corrupt_keys, BTreeSet::new()),
                 "round {round}"
             )
@@ -604,7 +605,7 @@ fn a_damaged_record_loses_only_its_key_and_the_field_index_has_the_other_keys() 
     assert_eq!(repair.loss_intervals.len(), 1);
     data_dir.with_store(|data_dir, store| {
         assert_eq!(
-            data_dir.absent_and_outdated(store),
+            data_dir.absent_and_outdated_keys(store),
             ([15].into(), BTreeSet::new())
         );
         assert_eq!(count_index_rows(store), 29);

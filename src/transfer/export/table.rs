@@ -44,10 +44,10 @@ impl CsvStyle {
         self,
         columns: &Columns,
         key: &Key,
-        body: &[u8],
+        value: &[u8],
         output: &mut Vec<u8>,
     ) -> Result<(), NodeError> {
-        self.write_line(columns.row_cells(key, body)?, output)
+        self.write_line(columns.row_cells(key, value)?, output)
     }
 
     fn write_line(self, mut fields: Vec<String>, output: &mut Vec<u8>) -> Result<(), NodeError> {

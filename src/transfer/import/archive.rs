@@ -67,7 +67,7 @@ impl PartRole {
 
 struct Part {
     /// The part's path in lower case, because calamine ignores case.
-    name: String,
+    path: String,
     /// The unpacked size that the archive declares, which may be false.
     declared_bytes: u64,
 }
@@ -80,7 +80,7 @@ struct Archive<'f> {
 /// Refuses a zip archive that is not a workbook, or too large for calamine.
 pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     let mut archive = Archive::open(file)?;
-    let has_part = |suffix: &str| archive.parts.iter().any(|part| part.name.ends_with(suffix));
+    let has_part = |suffix: &str| archive.parts.iter().any(|part| part.path.ends_with(suffix));
     if !has_part("workbook.xml") {
         let is_other_spreadsheet_format =
             has_part("workbook.bin") || has_part("mimetype") && has_part("content.xml");
@@ -129,7 +129,7 @@ pub fn requests_recalculation(file: &File) -> io::Result<bool> {
 
     let Archive { mut zip, parts } = archive;
     for (index, part) in parts.iter().enumerate() {
-        if workbook_file_names.contains(file_name(&part.name))
+        if workbook_file_names.contains(file_name(&part.path))
             && has_full_calc_on_load(zip.by_index(index).map_err(invalid_archive_error)?)?
         {
             return Ok(true);
@@ -183,7 +183,7 @@ impl<'f> Archive<'f> {
         for index in 0..zip.len() {
             let part = zip.by_index_raw(index).map_err(invalid_archive_error)?;
             parts.push(Part {
-                name: String::from_utf8_lossy(part.name_raw()).to_ascii_lowercase(),
+                path: String::from_utf8_lossy(part.name_raw()).to_ascii_lowercase(),
                 declared_bytes: part.size(),
             });
         }
@@ -210,18 +210,18 @@ impl<'f> Archive<'f> {
         for (
             index,
             Part {
-                name,
+                path,
                 declared_bytes,
             },
         ) in self.parts.iter().enumerate()
         {
-            if !file_names.contains(file_name(name)) {
+            if !file_names.contains(file_name(path)) {
                 continue;
             }
 
             let too_large_error = |problem: String| {
                 content_error(format!(
-                    "the workbook's part {name} {problem}; {SAVE_AS_CSV_ADVICE}"
+                    "the workbook's part {path} {problem}; {SAVE_AS_CSV_ADVICE}"
                 ))
             };
             if let Some(limit_mib) = role
@@ -247,12 +247,12 @@ impl<'f> Archive<'f> {
             match limits_result {
                 _ if content.limit() == 0 => {
                     return Err(damaged_workbook_error(format!(
-                        "{name} is larger than declared"
+                        "{path} is larger than declared"
                     )));
                 }
                 Err(PartError::TooLarge(problem)) => return Err(too_large_error(problem)),
                 Err(PartError::Damaged(cause)) => {
-                    return Err(damaged_workbook_error(format!("{name}: {cause}")));
+                    return Err(damaged_workbook_error(format!("{path}: {cause}")));
                 }
                 Ok(()) => {}
             }

@@ -175,7 +175,7 @@ fn has_total_label(field: &str) -> bool {
     })
 }
 
-fn is_same_name(field: &str, column: &str) -> bool {
+fn is_column_name(field: &str, column: &str) -> bool {
     field
         .trim_start_matches('\u{feff}')
         .trim()
@@ -237,7 +237,7 @@ impl<R: BufRead> TableBody<R> {
                 .current_fields
                 .iter()
                 .zip(columns)
-                .all(|(field, column)| is_same_name(field, column))
+                .all(|(field, column)| is_column_name(field, column))
             {
                 return Err(content_error(format!(
                     "line {} repeats the header in another order; import the two tables separately",
@@ -256,11 +256,11 @@ impl<R: BufRead> TableBody<R> {
             && self
                 .current_fields
                 .iter()
-                .all(|field| columns.iter().any(|column| is_same_name(field, column)))
+                .all(|field| columns.iter().any(|column| is_column_name(field, column)))
             && columns.iter().all(|column| {
                 self.current_fields
                     .iter()
-                    .any(|field| is_same_name(field, column))
+                    .any(|field| is_column_name(field, column))
             })
     }
 

@@ -25,7 +25,7 @@ pub fn make_names_unique(columns: &mut [String]) -> Option<String> {
     let mut seen_names = BTreeSet::new();
     let has_repeated_number = columns
         .iter()
-        .any(|name| !seen_names.insert(name) && layout::is_number(name));
+        .any(|name| !seen_names.insert(name) && layout::is_number_or_date(name));
     if has_repeated_number || named_count * 2 <= columns.len() {
         return None;
     }

@@ -61,6 +61,7 @@ pub struct Layout {
 
 /// A row of the sample.
 struct SampleRow {
+    /// The row's line number in the file.
     line: u64,
     fields: Vec<String>,
     /// Whether the row's first field is in quotes.
@@ -113,7 +114,9 @@ impl SampleRow {
         let mut seen_names = BTreeSet::new();
         let is_number_series = headless::has_consecutive_numbers(self);
         names.all(|name| {
-            !is_missing(name) && (is_number_series || !is_number(name)) && seen_names.insert(name)
+            !is_missing(name)
+                && (is_number_series || !is_number_or_date(name))
+                && seen_names.insert(name)
         }) && seen_names.len() > 1
     }
 
@@ -128,7 +131,7 @@ impl SampleRow {
                     .filter(|row| row.fits_width(width))
                     .map(|row| row.field(index));
                 let mut values = column.filter(|value| !is_missing(value)).peekable();
-                values.peek().is_some() && values.all(is_number)
+                values.peek().is_some() && values.all(is_number_or_date)
             })
     }
 }
@@ -140,7 +143,7 @@ fn is_missing(field: &str) -> bool {
 }
 
 /// Whether a field is a number, date or time in a common notation.
-pub fn is_number(field: &str) -> bool {
+pub fn is_number_or_date(field: &str) -> bool {
     field
         .trim_start_matches(['+', '-', '.'])
         .starts_with(|first: char| first.is_ascii_digit())
@@ -178,10 +181,10 @@ impl Sample<'_> {
         sample_rows
     }
 
-    fn without_first_lines(mut self, lines: u32, options: &ParseOptions) -> io::Result<Self> {
-        skip_lines(&mut self.text, lines, options)?;
+    fn without_first_lines(mut self, line_count: u32, options: &ParseOptions) -> io::Result<Self> {
+        skip_lines(&mut self.text, line_count, options)?;
         Ok(Self {
-            first_line: self.first_line + u64::from(lines),
+            first_line: self.first_line + u64::from(line_count),
             ..self
         })
     }
@@ -191,18 +194,18 @@ impl Sample<'_> {
 /// but not in a converted workbook sheet, where each row is one line.
 pub fn skip_lines(
     text: &mut impl BufRead,
-    mut lines: u32,
+    mut line_count: u32,
     options: &ParseOptions,
 ) -> io::Result<()> {
     let mut is_quoted = false;
-    while lines > 0
+    while line_count > 0
         && let Some(byte) = text.fill_buf()?.first().copied()
     {
         text.consume(1);
         match byte {
             b'"' if options.sheet.is_some() => is_quoted = !is_quoted,
             b'\r' if text.fill_buf()?.starts_with(b"\n") => {}
-            b'\r' | b'\n' if !is_quoted => lines -= 1,
+            b'\r' | b'\n' if !is_quoted => line_count -= 1,
             _ => {}
         }
     }
@@ -384,12 +387,16 @@ fn locate_header(
     hash_lines: &[SampleRow],
     first_non_hash_row: &SampleRow,
     rows: &[SampleRow],
-    key: Option<&str>,
+    key_column: Option<&str>,
 ) -> Option<HeaderPosition> {
     let Some((last_hash_line, earlier_hash_lines)) = hash_lines.split_last() else {
         return Some(HeaderPosition::BelowComments);
     };
-    let has_key = |row: &SampleRow| row.fields.iter().any(|field| Some(field.trim()) == key);
+    let has_key = |row: &SampleRow| {
+        row.fields
+            .iter()
+            .any(|field| Some(field.trim()) == key_column)
+    };
     let has_table_width = |line: &SampleRow| first_non_hash_row.fits_width(line.width());
     let begins_like_comment = |line: &SampleRow| line.field(0).starts_with("# ");
     let is_sentence = |line: &SampleRow| {
@@ -418,7 +425,7 @@ fn locate_header(
 
     if first_non_hash_row.width() == 1 {
         return match (
-            is_number(first_non_hash_row.field(0)) || has_key(last_hash_line),
+            is_number_or_date(first_non_hash_row.field(0)) || has_key(last_hash_line),
             earlier_hash_lines.is_empty(),
         ) {
             (true, _) => Some(HeaderPosition::LastComment),
@@ -498,10 +505,10 @@ fn find_irregular_layout(
             }));
         }
         if name_count > 1 {
-            let line = sample.first_line;
-            let fields = name_count + 1;
+            let line_number = sample.first_line;
+            let field_count = name_count + 1;
             return Err(content_error(format!(
-                "line {line} has {name_count} names, and the rows below it have {fields} fields; add the missing name, or \
+                "line {line_number} has {name_count} names, and the rows below it have {field_count} fields; add the missing name, or \
                  put quotes around values that contain {}; {SKIP_LINES_ADVICE}",
                 table::describe_separator(separator)
             )));
@@ -512,11 +519,11 @@ fn find_irregular_layout(
         return Ok(None);
     };
     let first_line = sample.first_line;
-    let line = sample.first_line + u64::from(layout.title_line_count);
+    let line_number = sample.first_line + u64::from(layout.title_line_count);
     Err(content_error(format!(
-        "line {first_line} does not fit the rows below it, and line {line} may be the header; say how many lines are above \
+        "line {first_line} does not fit the rows below it, and line {line_number} may be the header; say how many lines are above \
          the header (`--skip-lines {}`)",
-        line - 1
+        line_number - 1
     )))
 }
 
@@ -686,7 +693,7 @@ fn has_row_labels(header_row: &SampleRow, rows: &[SampleRow], separator: u8) -> 
     let has_decimal_points = rows
         .iter()
         .flat_map(|row| &row.fields)
-        .any(|field| field.contains('.') && is_number(field));
+        .any(|field| field.contains('.') && is_number_or_date(field));
     let may_be_split_decimal = |index: usize| {
         rows.iter().all(|row| {
             row.field(index).parse::<i64>().is_ok() && row.field(index + 1).parse::<u64>().is_ok()
@@ -704,7 +711,7 @@ fn has_row_labels(header_row: &SampleRow, rows: &[SampleRow], separator: u8) -> 
         // header only if the second column holds numbers.
         is_ascending
             || !may_have_decimal_commas
-                && (name_count > 1 || rows.iter().all(|row| is_number(row.field(1))))
+                && (name_count > 1 || rows.iter().all(|row| is_number_or_date(row.field(1))))
     } else {
         let is_counter = COUNTER_COLUMN_NAMES
             .iter()

@@ -398,17 +398,17 @@ fn open_table<R: Read>(
         first_line: u64::from(skipped_line_count) + u64::from(comment_line_count) + 1,
     };
     let layout = layout::find(sample, separator, options)?;
-    let line = sample.first_line + u64::from(layout.title_line_count);
+    let header_line = sample.first_line + u64::from(layout.title_line_count);
     layout::skip_lines(&mut text, layout.title_line_count, options)?;
 
     let has_bom = text.has_bom();
     let mut table = match options.sheet {
-        Some(_) => CsvReader::from_sheet(text, line),
-        None => CsvReader::with_header(text, layout.separator, line)?,
+        Some(_) => CsvReader::from_sheet(text, header_line),
+        None => CsvReader::with_header(text, layout.separator, header_line)?,
     };
     if table.next_row()?.is_none_or(|row| row.is_too_long) {
         return Err(content_error(format!(
-            "line {line}: the first row must have the names of the columns, and there is none"
+            "line {header_line}: the first row must have the names of the columns, and there is none"
         )));
     }
 
@@ -417,7 +417,7 @@ fn open_table<R: Read>(
     let mut notes = Vec::new();
     if layout.title_line_count + comment_line_count > 0 {
         notes.push(format!(
-            "line {line} is the header; the text above it was skipped"
+            "line {header_line} is the header; the text above it was skipped"
         ));
     }
     if layout.is_first_column_unnamed {
@@ -637,14 +637,14 @@ fn table_entry(
         .chain(extra_fields)
         .enumerate()
     {
-        let reject =
+        let to_rejection =
             |error: serde_json::Error| (to_u64(left_margin_width + index) + 1, error.to_string());
         if index > 0 {
             body.push(b',');
         }
-        serde_json::to_writer(&mut body, column).map_err(reject)?;
+        serde_json::to_writer(&mut body, column).map_err(to_rejection)?;
         body.push(b':');
-        serde_json::to_writer(&mut body, &cell_text(field)).map_err(reject)?;
+        serde_json::to_writer(&mut body, &cell_text(field)).map_err(to_rejection)?;
     }
     body.push(b'}');
 

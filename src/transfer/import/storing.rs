@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use crate::import::rows::ImportEntry;
 use crate::import::{ImportProgress, ImportReport, RowError};
 use ringfort_base::limits::{
-    IMPORT_BYTES_IN_FLIGHT, KEY_BYTES_MAX, OPERATION_BUDGET, RECORD_BYTES_MAX,
+    IMPORT_IN_FLIGHT_BYTES_MAX, KEY_BYTES_MAX, OPERATION_BUDGET, RECORD_BYTES_MAX,
 };
 use ringfort_base::time;
 use ringfort_kv::Keys;
@@ -60,7 +60,7 @@ enum RowRefusal {
     #[error("the value expires, but {rule}")]
     TtlNotAllowed { rule: &'static str },
     #[error(transparent)]
-    Record(#[from] Refusal),
+    MapRecord(#[from] Refusal),
 }
 
 pub struct ProgressReporter {
@@ -107,7 +107,7 @@ pub struct ImportWriter {
     bucket: Bucket,
     on_existing_key: ExistingValuePolicy,
     /// The pending writes, each with its line number and the bytes that it counts against
-    /// [`IMPORT_BYTES_IN_FLIGHT`].
+    /// [`IMPORT_IN_FLIGHT_BYTES_MAX`].
     pending_writes: VecDeque<(u64, usize, RowWrite)>,
     /// The sum of the byte counts in `pending_writes`.
     pending_bytes: usize,
@@ -356,7 +356,7 @@ impl ImportWriter {
 
         map::JSON_CONTENT_TYPE.clone_into(content_type);
         *body = Blob(json.into_bytes().into());
-        Ok(limit_check.err().map(RowRefusal::Record))
+        Ok(limit_check.err().map(RowRefusal::MapRecord))
     }
 
     /// Records the rejection of a row that is already counted in `report.rows`.
@@ -422,8 +422,8 @@ impl ImportWriter {
     ) -> Result<(), NodeError> {
         self.pending_bytes += write_bytes;
         self.pending_writes.push_back((line, write_bytes, write));
-        if self.pending_bytes >= IMPORT_BYTES_IN_FLIGHT {
-            self.drain_pending_to(IMPORT_BYTES_IN_FLIGHT / 2)?;
+        if self.pending_bytes >= IMPORT_IN_FLIGHT_BYTES_MAX {
+            self.drain_pending_to(IMPORT_IN_FLIGHT_BYTES_MAX / 2)?;
         }
         Ok(())
     }

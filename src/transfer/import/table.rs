@@ -116,18 +116,18 @@ impl<R: BufRead> CsvReader<R> {
 
     /// Like [`Self::new`], for input that begins with the header row. Detects from that row whether
     /// a space follows each separator.
-    pub fn with_header(mut reader: R, separator: u8, line: u64) -> io::Result<Self> {
+    pub fn with_header(mut reader: R, separator: u8, first_line: u64) -> io::Result<Self> {
         let header = reader
             .fill_buf()?
             .split(|byte| matches!(byte, b'\n' | b'\r'))
             .next()
             .unwrap_or_default();
-        let mut later_names = header.split(|byte| *byte == separator).skip(1).peekable();
-        let has_space_after_separator =
-            later_names.peek().is_some() && later_names.all(|name| name.starts_with(b" "));
+        let mut later_column_names = header.split(|byte| *byte == separator).skip(1).peekable();
+        let has_space_after_separator = later_column_names.peek().is_some()
+            && later_column_names.all(|name| name.starts_with(b" "));
         Ok(Self {
             has_space_after_separator,
-            ..Self::new(reader, separator, line)
+            ..Self::new(reader, separator, first_line)
         })
     }
 
@@ -260,7 +260,7 @@ impl<R: BufRead> CsvReader<R> {
 ///
 /// Also fails if the first row looks like a title: it has one field, and the rows below it have
 /// several.
-pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
+pub fn detect_separator(sample: &[u8], first_line: u64) -> io::Result<u8> {
     // Each candidate is (separator, the header's field count, whether all rows have that count).
     let mut candidates: Vec<(u8, usize, bool)> = Vec::new();
     let mut column_count_below_title = None;
@@ -302,7 +302,7 @@ pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
 
     if let (Some(column_count), []) = (column_count_below_title, candidates.as_slice()) {
         return Err(content_error(format!(
-            "line {line} has one column, and the rows below it have {column_count}; {SKIP_LINES_ADVICE}"
+            "line {first_line} has one column, and the rows below it have {column_count}; {SKIP_LINES_ADVICE}"
         )));
     }
 
@@ -322,7 +322,7 @@ pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
                 .collect();
             let advice = "say what stands between the columns (`--separator`)";
             Err(content_error(format!(
-                "line {line}: the header has {}; {advice}",
+                "line {first_line}: the header has {}; {advice}",
                 descriptions.join(", ")
             )))
         }

@@ -131,16 +131,16 @@ fn a_non_utf8_file_is_refused_with_the_position_unless_its_encoding_is_named() {
         error.starts_with("line 2, column 4: byte 0xF6 is not UTF-8; "),
         "{error}"
     );
-    let with_encoding = |name: &str| ParseOptions {
+    let options_with_encoding = |name: &str| ParseOptions {
         encoding: Encoding::from_name(name),
         ..options_for(Format::Csv, None)
     };
     assert_eq!(
-        read(file, &with_encoding("Windows-1252")).unwrap(),
+        read(file, &options_with_encoding("Windows-1252")).unwrap(),
         [r#"2 1={"id":"1","ort":"Köln"}"#]
     );
     assert_eq!(
-        read(b"id;ort\r\n1;K\x94ln\r\n", &with_encoding("cp850")).unwrap(),
+        read(b"id;ort\r\n1;K\x94ln\r\n", &options_with_encoding("cp850")).unwrap(),
         [r#"2 1={"id":"1","ort":"Köln"}"#]
     );
     assert_eq!(Encoding::from_name("klingon"), None);

@@ -76,14 +76,14 @@ pub fn write_csv(
         let missing_sheet_error = || {
             content_error(format!(
                 "there is no sheet `{requested_name}`; the workbook has: {}",
-                list_names(sheet_names())
+                format_sheet_names(sheet_names())
             ))
         };
         let name = name.ok_or_else(missing_sheet_error)?;
         if !write_sheet(&mut workbook, name, needs_recalculation, output)? {
             return Err(content_error(format!(
                 "sheet `{name}` is empty; the workbook has: {}",
-                list_names(sheet_names())
+                format_sheet_names(sheet_names())
             )));
         }
         return Ok((name.clone(), None));
@@ -104,14 +104,14 @@ pub fn write_csv(
             check_sheet_is_unambiguous(&mut workbook, name, later_sheets, options.key.as_deref())?;
         }
         if write_sheet(&mut workbook, name, needs_recalculation, output)? {
-            let other_names = list_names(sheet_names().filter(|other| *other != name));
+            let other_names = format_sheet_names(sheet_names().filter(|other| *other != name));
             let note = format!("sheet `{name}` was read; the workbook also has: {other_names}");
             return Ok((name.clone(), (!other_names.is_empty()).then_some(note)));
         }
     }
     Err(content_error(format!(
         "found no visible sheet with data; name a sheet (`--sheet`): {}",
-        list_names(sheet_names())
+        format_sheet_names(sheet_names())
     )))
 }
 
@@ -199,7 +199,7 @@ fn check_sheet_is_unambiguous(
         } else {
             continue;
         };
-        let names = list_names(later_sheets.iter().copied());
+        let names = format_sheet_names(later_sheets.iter().copied());
         return Err(content_error(format!(
             "{ambiguity}; name the sheet (`--sheet`): {sheet_name}, {names}"
         )));
@@ -253,7 +253,7 @@ fn is_zero(value: &DataRef<'_>) -> bool {
         || matches!(value, DataRef::DateTime(time) if time.as_f64() == 0.0)
 }
 
-fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
+fn format_sheet_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
     let listed_names: Vec<_> = names
         .by_ref()
         .take(SHEETS_CONSIDERED_MAX)

@@ -14,7 +14,7 @@ use crate::wire::{Ask, Tell, Why};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::cluster::exchange::ledger::ComparisonLedger;
 use ringfort_proto::cluster::exchange::{
-    ExchangeEffect, FingerprintPair, MerkleRoot, ReplicaComparison,
+    ComparisonEffect, FingerprintPair, MerkleRoot, ReplicaComparison,
 };
 use ringfort_proto::cluster::merkle::{LeafSet, SearchScope, Tree};
 use ringfort_proto::cluster::{exchange, merkle};
@@ -301,13 +301,13 @@ impl Node {
         io: &mut Io,
         other: NodeId,
         partition: PartitionId,
-        effect: ExchangeEffect<KeyId>,
+        effect: ComparisonEffect<KeyId>,
     ) {
         let (question, asked, ask) = match effect {
-            ExchangeEffect::RequestLeaves {
+            ComparisonEffect::RequestLeaves {
                 request_id: question,
             } => (question, Asked::Leaves, Ask::Leaves(partition)),
-            ExchangeEffect::RequestFingerprints {
+            ComparisonEffect::RequestFingerprints {
                 request_id: question,
                 scope: SearchScope { leaves, .. },
                 after,
@@ -316,7 +316,7 @@ impl Node {
                 Asked::Digests(leaves, after),
                 Ask::PageOfLeaves(partition, leaves, after),
             ),
-            ExchangeEffect::Recheck {
+            ComparisonEffect::Recheck {
                 request_id: question,
                 keys,
             } => (
@@ -324,11 +324,11 @@ impl Node {
                 Asked::Again(keys.clone()),
                 Ask::DigestsOf(partition, keys),
             ),
-            ExchangeEffect::Fetch {
+            ComparisonEffect::Fetch {
                 request_id: question,
                 keys,
             } => (question, Asked::Objects, Ask::These(partition, keys)),
-            ExchangeEffect::Send {
+            ComparisonEffect::Send {
                 request_id: question,
                 keys,
             } => {

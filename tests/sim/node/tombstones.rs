@@ -47,7 +47,10 @@ impl Node {
 
     /// Raises it; whether it was lower.
     pub(super) fn raise_floor(&mut self, partition: PartitionId, to: u64) -> bool {
-        self.floors.entry(partition).or_default().raise(to)
+        self.floors
+            .entry(partition)
+            .or_default()
+            .raise_and_enforce(to)
     }
 
     /// The floor, and the highest stamp of what was purged.

@@ -172,7 +172,7 @@ impl Node {
     pub(super) fn tick_watch(&mut self, io: &mut Io) {
         self.watch
             .feeds
-            .retain(|_, feed| feed.prune_and_check_pollers(io.now_ms()));
+            .retain(|_, feed| feed.prune_and_has_pollers(io.now_ms()));
         self.answer_waiting_polls(io);
         for bucket in 0..self.watch.buckets.len() {
             self.watch.buckets[bucket].tracker.tick(io.now_ms());

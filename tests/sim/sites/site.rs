@@ -325,7 +325,7 @@ impl Site {
             return false;
         };
         let floor = self.floors.entry(key.partition()).or_default();
-        floor.raise(floor.get() + 1);
+        floor.raise_and_enforce(floor.get() + 1);
         self.purged
             .entry(key.partition())
             .and_modify(|highest| *highest = stamp.max(*highest))

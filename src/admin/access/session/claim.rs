@@ -74,8 +74,8 @@ impl Access {
         }
 
         let new_code = ClaimCode::new(&random_secret()?);
-        let mut claim = self.active_claim_code.lock();
-        Ok(Some(claim.get_or_insert(new_code).code.clone()))
+        let mut active_code = self.active_claim_code.lock();
+        Ok(Some(active_code.get_or_insert(new_code).code.clone()))
     }
 
     /// Logs the code. The person who started this process can read it in the terminal or the
@@ -83,14 +83,14 @@ impl Access {
     pub fn log_claim_code(&self) {
         match self.claim_code() {
             Ok(Some(code)) => {
-                let page = self
+                let page_url = self
                     .addresses
                     .display_url()
                     .map(|address| format!("{address}/"))
                     .unwrap_or_default();
                 tracing::info!(
                     code = code.reveal(),
-                    page,
+                    page = page_url,
                     "no user is here yet: open the page and enter the code"
                 );
             }
@@ -100,8 +100,11 @@ impl Access {
     }
 
     pub(super) fn matches_claim_code(&self, code: &str) -> bool {
-        let claim = self.active_claim_code.lock();
-        self.is_unclaimed() && claim.as_ref().is_some_and(|claim| claim.matches(code))
+        let active_code = self.active_claim_code.lock();
+        self.is_unclaimed()
+            && active_code
+                .as_ref()
+                .is_some_and(|claim_code| claim_code.matches(code))
     }
 
     /// Discards the code, so that it stays invalid even if all users are removed later.

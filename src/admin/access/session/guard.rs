@@ -86,7 +86,7 @@ impl SignInThrottler {
         client_ip: Option<IpAddr>,
         now_ms: u64,
     ) -> Result<Attempt, SignInError> {
-        let address = network_key(client_ip);
+        let address = throttle_address_bytes(client_ip);
         let attempt = Attempt {
             account_key: self
                 .hmac_key
@@ -200,7 +200,7 @@ fn audit_entry(group: Option<&FailureGroup>, count: u64) -> (Option<IpAddr>, Str
 
 /// The throttle's key for an address. An IPv6 /64 counts as one address, because a single
 /// subscriber usually has the whole /64 (RFC 6177).
-fn network_key(client_ip: Option<IpAddr>) -> [u8; 17] {
+fn throttle_address_bytes(client_ip: Option<IpAddr>) -> [u8; 17] {
     let (ip_version, bits) = match client_ip.map(|client_ip| client_ip.to_canonical()) {
         None => (0, 0),
         Some(IpAddr::V4(v4)) => (4, u128::from(v4.to_bits())),
@@ -293,7 +293,7 @@ impl Worker for Access {
 mod tests {
     use std::net::IpAddr;
 
-    use super::{SignInThrottler, audit_entry, network_key};
+    use super::{SignInThrottler, audit_entry, throttle_address_bytes};
 
     fn ip(text: &str) -> Option<IpAddr> {
         Some(text.parse().unwrap())
@@ -312,19 +312,25 @@ mod tests {
     #[test]
     fn addresses_with_the_same_ipv6_64_prefix_share_a_key() {
         assert_eq!(
-            network_key(ip("2001:db8::1")),
-            network_key(ip("2001:db8::ffff:1"))
+            throttle_address_bytes(ip("2001:db8::1")),
+            throttle_address_bytes(ip("2001:db8::ffff:1"))
         );
         assert_ne!(
-            network_key(ip("2001:db8::1")),
-            network_key(ip("2001:db8:0:1::1"))
+            throttle_address_bytes(ip("2001:db8::1")),
+            throttle_address_bytes(ip("2001:db8:0:1::1"))
         );
         assert_eq!(
-            network_key(ip("::ffff:10.0.0.1")),
-            network_key(ip("10.0.0.1"))
+            throttle_address_bytes(ip("::ffff:10.0.0.1")),
+            throttle_address_bytes(ip("10.0.0.1"))
         );
-        assert_ne!(network_key(ip("10.0.0.2")), network_key(ip("10.0.0.1")));
-        assert_ne!(network_key(None), network_key(ip("0.0.0.0")));
+        assert_ne!(
+            throttle_address_bytes(ip("10.0.0.2")),
+            throttle_address_bytes(ip("10.0.0.1"))
+        );
+        assert_ne!(
+            throttle_address_bytes(None),
+            throttle_address_bytes(ip("0.0.0.0"))
+        );
     }
 
     #[test]

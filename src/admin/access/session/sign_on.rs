@@ -65,11 +65,11 @@ pub struct SignOnFlow {
 
 impl SignOnFlow {
     /// `base_url` is the console's base URL as the browser sees it.
-    pub fn new(base_url: &str, next: &str) -> Result<Self, NodeError> {
+    pub fn new(base_url: &str, next_page: &str) -> Result<Self, NodeError> {
         Ok(Self {
             secret: random_secret()?,
             redirect_uri: format!("{base_url}{CALLBACK_PATH}"),
-            next_page: next.to_owned(),
+            next_page: next_page.to_owned(),
         })
     }
 
@@ -458,13 +458,13 @@ impl SignOn {
         ))
     }
 
-    async fn end_sessions(&self, caller: &Caller, user: &str) -> Result<(), NodeError> {
+    async fn end_sessions(&self, caller: &Caller, user_name: &str) -> Result<(), NodeError> {
         for (key, _) in self
             .control
             .state()
             .sessions
             .iter()
-            .filter(|(_, session)| session.user == user)
+            .filter(|(_, session)| session.user == user_name)
         {
             self.control
                 .submit(caller, Command::RemoveSession { key: *key })
@@ -489,8 +489,8 @@ impl SignOn {
     async fn redeem_unissued_code(&self) -> Result<String, SignOnTestError> {
         let last_redirect_uri = self.last_redirect_uri.lock().clone();
         let mut flow = SignOnFlow::new("https://localhost", "")?;
-        if let Some(callback) = &last_redirect_uri {
-            flow.redirect_uri.clone_from(callback);
+        if let Some(redirect_uri) = &last_redirect_uri {
+            flow.redirect_uri.clone_from(redirect_uri);
         }
         let provider = self.discover().await?;
         let warning = match &provider.options.groups_claim {

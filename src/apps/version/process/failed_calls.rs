@@ -59,7 +59,7 @@ impl Process {
             && let Some(open_call) = self
                 .open_calls
                 .get_mut(&call_number)
-                .filter(|open_call| open_call.pending_server_requests > 0)
+                .filter(|open_call| open_call.pending_external_request_count > 0)
         {
             let outage_message =
                 Some("a server did not respond within the job's own timeout".to_owned());

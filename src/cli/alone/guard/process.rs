@@ -40,7 +40,7 @@ pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result
         return result.map(|()| Some(0));
     }
 
-    let is_guard_alive = supervisor::die_with(role.parse().map_err(io::Error::other)?)?;
+    let is_guard_alive = supervisor::die_with_parent(role.parse().map_err(io::Error::other)?)?;
     if !is_guard_alive {
         return Ok(Some(0));
     }

@@ -92,6 +92,7 @@ impl TestEnvironment {
         })
     }
 
+    /// Returns the handler for the requests of the test's JavaScript helpers.
     pub(super) fn api(self: Arc<Self>) -> NestedRequestHandler {
         Arc::new(move |request| {
             let environment = Arc::clone(&self);
@@ -212,7 +213,8 @@ impl TestEnvironment {
 
         let advanced_now_ms = WallTime::now().as_millis() + offset_seconds * 1000;
         self.node.set_clock_ahead(offset_seconds)?;
-        while self.node_unix_seconds().await? < WallTime::now().as_millis() / 1000 + offset_seconds
+        while self.read_node_clock_seconds().await?
+            < WallTime::now().as_millis() / 1000 + offset_seconds
         {
             sleep(POLL_INTERVAL).await;
         }
@@ -237,7 +239,7 @@ impl TestEnvironment {
         Ok(offset_seconds * 1000)
     }
 
-    async fn node_unix_seconds(&self) -> Result<u64, Failure> {
+    async fn read_node_clock_seconds(&self) -> Result<u64, Failure> {
         let response = self.node.control_client.send_get("/readyz").await?;
         let date = httpdate::parse_http_date(response.header("date").unwrap_or_default())
             .map_err(Failure::bad_data)?;

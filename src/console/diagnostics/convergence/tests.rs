@@ -43,29 +43,29 @@ fn headline_of_three_nodes(change: impl FnOnce(&mut [NodeConvergence])) -> (&'st
 
 #[test]
 fn the_headline_is_the_most_serious_finding() {
-    let expected = |css_class, sentence: &str| (css_class, sentence.to_owned());
+    let expected_headline = |css_class, sentence: &str| (css_class, sentence.to_owned());
     assert_eq!(
         headline_of_three_nodes(|_| ()),
-        expected("ok", "All copies are equal.")
+        expected_headline("ok", "All copies are equal.")
     );
     assert_eq!(build_headline(&[healthy_report(1, "a")]).0, "ok");
     let comparing_headline = headline_of_three_nodes(|reports| reports[1].data = None);
     assert_eq!(
         comparing_headline,
-        expected("info", "Machine b is still comparing its data.")
+        expected_headline("info", "Machine b is still comparing its data.")
     );
     let damaged_headline = headline_of_three_nodes(|reports| {
         (reports[1].data, reports[1].scrub_failed) = (None, true)
     });
     assert_eq!(
         damaged_headline,
-        expected("warn", "Machine b has found damaged data on the disk.")
+        expected_headline("warn", "Machine b has found damaged data on the disk.")
     );
     let uncompared_headline =
         headline_of_three_nodes(|reports| reports[2].uncompared_for_s = Some(300));
     assert_eq!(
         uncompared_headline,
-        expected(
+        expected_headline(
             "warn",
             "Machine c cannot be compared with this one, so the copies may differ."
         )
@@ -75,7 +75,7 @@ fn the_headline_is_the_most_serious_finding() {
     };
     assert_eq!(
         headline_of_three_nodes(make_behind),
-        expected(
+        expected_headline(
             "warn",
             "Machine b does not have the last 3 changes of settings yet."
         )
@@ -95,7 +95,7 @@ fn the_headline_is_the_most_serious_finding() {
     });
     assert_eq!(
         data_differs_headline,
-        expected(
+        expected_headline(
             "warn",
             "2 pairs of copies differ for 14 s. They will be equal in about 9 s."
         )
@@ -106,7 +106,7 @@ fn the_headline_is_the_most_serious_finding() {
     });
     assert_eq!(
         owner_down_headline,
-        expected(
+        expected_headline(
             "warn",
             "1 pair of copies differs for 14 s. They will be equal when all machines with their data are up."
         )
@@ -118,7 +118,7 @@ fn the_headline_is_the_most_serious_finding() {
     });
     assert_eq!(
         silent_headline,
-        expected(
+        expected_headline(
             "warn",
             "Machines b and c do not answer: their copies are not compared."
         )
@@ -130,7 +130,7 @@ fn the_headline_is_the_most_serious_finding() {
     });
     assert_eq!(
         settings_diverged_headline,
-        expected(
+        expected_headline(
             "bad",
             "Machine b has different settings from the rest. This is an error in Ringfort: report it."
         )

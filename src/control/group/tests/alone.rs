@@ -146,7 +146,7 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
         0,
     )
     .unwrap();
-    let (sender, receiver) = mpsc::sync_channel(1);
+    let (progress_sender, progress_receiver) = mpsc::sync_channel(1);
     let node_thread = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -154,17 +154,19 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
             .unwrap();
         let group = runtime.block_on(open_single_node(&path));
         runtime.block_on(fill_log(&group));
-        sender.send(()).unwrap();
+        progress_sender.send(()).unwrap();
         let state_before = group.state();
         group.close();
-        sender.send(()).unwrap();
+        progress_sender.send(()).unwrap();
         state_before
     });
-    receiver
+    progress_receiver
         .recv_timeout(Duration::from_secs(60))
         .expect("a command waits for the snapshot of one before it");
     assert!(
-        receiver.recv_timeout(Duration::from_millis(50)).is_err(),
+        progress_receiver
+            .recv_timeout(Duration::from_millis(50))
+            .is_err(),
         "closed over a snapshot that was being written"
     );
     let piped_bytes = fs::read(&fifo_path).unwrap();

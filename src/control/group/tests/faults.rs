@@ -20,7 +20,7 @@ use ringfort_base::time::{self, Uptime};
 use ringfort_proto::applied::Applied;
 use ringfort_store::journal::JournalError;
 
-type Outcomes = BTreeMap<String, Result<Applied, ProposeError>>;
+type OutcomesByBucket = BTreeMap<String, Result<Applied, ProposeError>>;
 
 /// Creates buckets through the nodes in round-robin order until `should_stop` is set. Returns the
 /// outcome for each bucket name.
@@ -28,8 +28,8 @@ async fn create_buckets(
     net: Arc<SimulatedNetwork>,
     writer_index: u64,
     should_stop: Arc<AtomicBool>,
-) -> Outcomes {
-    let mut outcomes = Outcomes::new();
+) -> OutcomesByBucket {
+    let mut outcomes = OutcomesByBucket::new();
     for round in 0.. {
         if should_stop.load(Ordering::Relaxed) {
             break;
@@ -38,9 +38,9 @@ async fn create_buckets(
             tokio::task::yield_now().await;
             continue;
         };
-        let name = format!("w{writer_index}-{round}");
-        let outcome = group.propose(put_bucket(name.clone())).await;
-        outcomes.insert(name, outcome);
+        let bucket_name = format!("w{writer_index}-{round}");
+        let outcome = group.propose(put_bucket(bucket_name.clone())).await;
+        outcomes.insert(bucket_name, outcome);
     }
     outcomes
 }
@@ -102,24 +102,27 @@ async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
     }
     assert_eq!(leader_changes, 4, "every fault took the lead from a leader");
     should_stop.store(true, Ordering::Relaxed);
-    let mut outcomes = Outcomes::new();
+    let mut outcomes = OutcomesByBucket::new();
     for writer in writers {
         outcomes.extend(writer.await.unwrap());
     }
     let state = cluster.converged_state().await;
     let mut acked_count = 0;
-    for (name, outcome) in &outcomes {
-        let exists = state.buckets.contains_key(name);
+    for (bucket_name, outcome) in &outcomes {
+        let exists = state.buckets.contains_key(bucket_name);
         match outcome {
             Ok(Applied::Created) => {
-                assert!(exists, "{name} was acked and is lost");
+                assert!(exists, "{bucket_name} was acked and is lost");
                 acked_count += 1;
             }
             Err(ProposeError::Unknown) => {}
             outcome if is_unavailable(outcome) => {
-                assert!(!exists, "{name} was refused and is there: {outcome:?}")
+                assert!(
+                    !exists,
+                    "{bucket_name} was refused and is there: {outcome:?}"
+                )
             }
-            outcome => panic!("{name}: {outcome:?}"),
+            outcome => panic!("{bucket_name}: {outcome:?}"),
         }
     }
     assert!(acked_count > 50, "{acked_count} acked");
@@ -156,14 +159,18 @@ async fn a_voter_that_was_cut_off_or_receives_nothing_does_not_depose_the_leader
         let wait_until = time::mono() + 4 * CONTROL_LEASE;
         eventually("time to try", || (time::mono() > wait_until).then_some(())).await;
         assert_eq!(follower.status().term, term, "it raised its term");
-        let name = format!("meanwhile-{is_one_way}");
+        let bucket_name = format!("meanwhile-{is_one_way}");
         leader_group
-            .propose(put_bucket(name.clone()))
+            .propose(put_bucket(bucket_name.clone()))
             .await
             .unwrap();
         cluster.heal_network();
         eventually("it is back", || {
-            follower.state().buckets.contains_key(&name).then_some(())
+            follower
+                .state()
+                .buckets
+                .contains_key(&bucket_name)
+                .then_some(())
         })
         .await;
         assert!(

@@ -219,24 +219,24 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
             .unwrap()
             .response
     };
-    let is_unable = |response: &Response| matches!(response, Response::Unable(_));
+    let is_rejection = |response: &Response| matches!(response, Response::Unable(_));
     for body_len in [0, 100, CONTROL_MESSAGE_BYTES_MAX + 1] {
         assert!(
-            is_unable(&response_to(vec![7; body_len]).await),
+            is_rejection(&response_to(vec![7; body_len]).await),
             "{body_len}"
         );
     }
     let send_request = async |request: Request| response_to(request.encode(0)).await;
     // Node 2 must not use node 1's ballot, either in a vote request or in a heartbeat.
     let forged_ballot = leader_ballot(9, 1);
-    assert!(is_unable(
+    assert!(is_rejection(
         &send_request(Request::Vote {
             ballot: forged_ballot,
             last_entry: Some(ENTRY_ID)
         })
         .await
     ));
-    assert!(is_unable(
+    assert!(is_rejection(
         &send_request(Request::SlowDiskHeartbeat(forged_ballot)).await
     ));
     let ballot = leader_ballot(9, 2);
@@ -258,7 +258,7 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
             entry(2, Members::with_sole_voter(2)),
         ],
     ] {
-        assert!(is_unable(
+        assert!(is_rejection(
             &send_request(append_request(ballot, entries)).await
         ));
     }
@@ -274,11 +274,11 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
         bytes: codec::Blob(vec![0; 10].into()),
         is_last_chunk: true,
     };
-    assert!(is_unable(&send_request(snapshot_chunk(None, 0)).await));
-    assert!(is_unable(
+    assert!(is_rejection(&send_request(snapshot_chunk(None, 0)).await));
+    assert!(is_rejection(
         &send_request(snapshot_chunk(Some(ENTRY_ID), SNAPSHOT_BYTES_MAX as u64)).await
     ));
-    assert!(is_unable(
+    assert!(is_rejection(
         &send_request(snapshot_chunk(Some(ENTRY_ID), u64::MAX)).await
     ));
     assert_eq!(

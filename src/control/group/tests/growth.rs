@@ -107,7 +107,7 @@ fn bad_name_error() -> ProposeError {
 }
 
 #[tokio::test]
-async fn a_sole_voter_leads_at_once_and_has_its_state_after_opening() {
+async fn a_sole_voter_keeps_its_state_and_leads_at_once_after_a_restart_or_recovery() {
     let mut cluster = Cluster::single_node().await;
     cluster.commit(1, put_bucket("a")).await;
     let state_before = cluster.node(1).state();

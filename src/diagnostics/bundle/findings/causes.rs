@@ -59,7 +59,7 @@ pub(super) fn correlate(
     current_findings: &mut Vec<Finding>,
 ) -> Vec<Finding> {
     let mut root_causes: Vec<Finding> = Vec::new();
-    let mut trends = Vec::new();
+    let mut remaining_changes = Vec::new();
     for change_json in document_items(documents, "outcomes", "/changes") {
         let mut change = LastingChange::read(documents, change_json);
         if let Some(index) = current_findings
@@ -90,7 +90,7 @@ pub(super) fn correlate(
         {
             Some(alarm) => change.attach_to(alarm),
             None if change.is_fault => root_causes.push(change.finding),
-            None => trends.push(change.finding),
+            None => remaining_changes.push(change.finding),
         }
     }
 
@@ -103,7 +103,7 @@ pub(super) fn correlate(
     current_findings.splice(..0, critical_findings);
 
     add_errors(documents, current_findings);
-    trends
+    remaining_changes
 }
 
 /// Reports external servers that were failing and have recovered. The app's alarms usually outlast
@@ -230,8 +230,9 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
         let error_count = number_at(error, "/count").unwrap_or(0);
         if let Some(finding) = current_findings.iter_mut().find(is_about_error) {
             // A finding without an alarm code is a lasting change, which already lists its errors.
-            let has_room = finding.code.is_some() && finding.errors.len() < ERRORS_SHOWN_MAX;
-            if has_room {
+            let should_add_error =
+                finding.code.is_some() && finding.errors.len() < ERRORS_SHOWN_MAX;
+            if should_add_error {
                 finding.errors.push(reason);
             }
         } else if concerns_app

@@ -19,7 +19,7 @@ fn findings_for_alarms(alarms: &[Value]) -> Findings {
 /// overloaded.
 fn findings_for_links(bad_links: &[(u64, u64)], late_percent: u64) -> Findings {
     let machine = |from_node: u64| {
-        let late_pings = |to_node| {
+        let late_ping_count = |to_node| {
             if bad_links.contains(&(from_node, to_node))
                 || bad_links.contains(&(to_node, from_node))
             {
@@ -28,7 +28,7 @@ fn findings_for_links(bad_links: &[(u64, u64)], late_percent: u64) -> Findings {
                 4
             }
         };
-        let peer = |to_node| json!({ "node": to_node, "name": format!("n{to_node}"), "pings": 120, "pings_late": late_pings(to_node) });
+        let peer = |to_node| json!({ "node": to_node, "name": format!("n{to_node}"), "pings": 120, "pings_late": late_ping_count(to_node) });
         let peers: Vec<Value> = (1..=3)
             .filter(|to_node| *to_node != from_node)
             .map(peer)

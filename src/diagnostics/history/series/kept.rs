@@ -67,11 +67,11 @@ impl StorableHistory for SampleBuffers {
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut series = Self::default();
-        series.restore(
+        let mut buffers = Self::default();
+        buffers.restore(
             codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, bytes).ok()?,
             WallTime::now().as_millis(),
         );
-        Some(series)
+        Some(buffers)
     }
 }

@@ -31,11 +31,11 @@ impl Sampler {
         } = self.handoff.progress();
         let eta_s = eta.map(|eta| eta.as_secs());
         let digests = Some(self.repair.current_digests());
-        let new_bytes =
+        let newly_received_bytes =
             received_bytes.saturating_sub(self.cluster.local_load().handoff.received_bytes);
         let handoff = HandoffReport {
             received_bytes,
-            bytes_per_s: new_bytes / METRICS_SAMPLE_INTERVAL.as_secs().max(1),
+            bytes_per_s: newly_received_bytes / METRICS_SAMPLE_INTERVAL.as_secs().max(1),
             eta_s,
         };
 
@@ -70,7 +70,7 @@ impl Sampler {
 
     /// Returns the 99th percentile of the last minute's disk sync durations, or `None` if it is
     /// below the alarm threshold.
-    pub(crate) fn slow_sync_ms(&self) -> Option<u64> {
+    pub(crate) fn slow_sync_p99_ms(&self) -> Option<u64> {
         self.sync_durations.lock().p99_ms_if_slow()
     }
 }

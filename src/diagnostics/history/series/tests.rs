@@ -54,34 +54,34 @@ fn sample_is_the_difference_between_two_counter_snapshots() {
 #[test]
 fn ring_buffers_never_reallocate() {
     let telemetry = Telemetry::default();
-    let mut series = SampleBuffers::default();
-    let capacity = |series: &SampleBuffers| {
+    let mut buffers = SampleBuffers::default();
+    let capacity = |buffers: &SampleBuffers| {
         (
-            series.fine_samples.capacity(),
-            series.minute_samples.capacity(),
-            series.recent_counters.capacity(),
+            buffers.fine_samples.capacity(),
+            buffers.minute_samples.capacity(),
+            buffers.recent_counters.capacity(),
         )
     };
-    let initial_capacity = capacity(&series);
+    let initial_capacity = capacity(&buffers);
     for tick in 0..=30_000 {
-        series.record_counters(counters_at(tick * 5, &telemetry));
+        buffers.record_counters(counters_at(tick * 5, &telemetry));
     }
     assert_eq!(
-        (series.fine_samples.len(), series.minute_samples.len()),
+        (buffers.fine_samples.len(), buffers.minute_samples.len()),
         (FINE_SAMPLES_MAX, MINUTE_SAMPLES_MAX)
     );
     assert_eq!(
-        capacity(&series),
+        capacity(&buffers),
         initial_capacity,
         "no memory was asked for while it ran"
     );
-    let last_minute = series.last_minute().unwrap();
+    let last_minute = buffers.last_minute().unwrap();
     assert_eq!(
         (last_minute.span_ms, last_minute.journal_records),
         (60_000, 600)
     );
     assert!(
-        series
+        buffers
             .minute_samples
             .iter()
             .all(|sample| sample.span_ms == 60_000)
@@ -139,7 +139,7 @@ fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
         (-5 * YEAR_MS, 15),
         (-5 * YEAR_MS, 200),
     ] {
-        let mut series = SampleBuffers::default();
+        let mut buffers = SampleBuffers::default();
         for minute in 0..=minutes {
             let correct_counters = counters_at(minute * 60, &telemetry);
             let offset_ms = if (6..=10).contains(&minute) {
@@ -147,13 +147,13 @@ fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
             } else {
                 0
             };
-            series.record_counters(Counters {
+            buffers.record_counters(Counters {
                 wall_ms: correct_counters.wall_ms.saturating_add_signed(offset_ms),
                 ..correct_counters
             });
         }
         for range in [Range::Day, Range::Week] {
-            let shown_samples = series
+            let shown_samples = buffers
                 .samples(range)
                 .into_iter()
                 .filter(|sample| sample.ended_at_ms > counters_at(0, &telemetry).wall_ms);
@@ -200,9 +200,9 @@ fn forecast_of(minutes: u64, free_at_minute: impl Fn(u64) -> u64) -> DiskForecas
         disk_free_bytes: Some(free_at_minute(minute)),
         ..counters_at(minute * 60, &telemetry)
     };
-    let mut series = SampleBuffers::default();
-    (0..=minutes).for_each(|minute| series.record_counters(counters_of_minute(minute)));
-    series.forecast(1000 * MIB)
+    let mut buffers = SampleBuffers::default();
+    (0..=minutes).for_each(|minute| buffers.record_counters(counters_of_minute(minute)));
+    buffers.forecast(1000 * MIB)
 }
 
 #[test]

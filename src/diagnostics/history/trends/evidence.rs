@@ -99,7 +99,7 @@ impl ClusterEvidence<'_> {
             let has_same_suspects = |(other, other_suspects): &&mut (SymptomGroup, Suspects)| {
                 !other_suspects.changed_resources.is_empty()
                     && other_suspects.changed_resources == suspects.changed_resources
-                    && other.lead.began_with(&cause.lead)
+                    && other.lead.has_similar_onset(&cause.lead)
             };
             match merged_causes.iter_mut().find(has_same_suspects) {
                 Some((existing_cause, _)) => existing_cause.add_as_related(cause),
@@ -202,8 +202,9 @@ impl ClusterEvidence<'_> {
             let periods = self
                 .traffic
                 .periods(&|it| it.kind == lead.series.kind && it.object == lead.series.object);
-            let has_worked = |it: &Period| it.start_age_s() > lead.age_s && it.calls > 0.0;
-            if !periods.iter().any(has_worked) {
+            let has_calls_before_onset =
+                |it: &Period| it.start_age_s() > lead.age_s && it.calls > 0.0;
+            if !periods.iter().any(has_calls_before_onset) {
                 suspects.shortly_before.clear();
                 suspects.changed_resources.clear();
                 if periods.iter().sum::<Period>().failed_share() < 0.95 {
@@ -326,7 +327,7 @@ impl ClusterEvidence<'_> {
                 .map(|trend| trend.text.clone())
                 .collect()
         };
-        let is_server_change = lead.series.kind == SeriesKind::Server
+        let is_external_server_change = lead.series.kind == SeriesKind::Server
             && changed_resources.iter().all(|it| {
                 it.kind != ResourceKind::Document && *it != Resource::OUTGOING_CALL_SETTINGS
             });
@@ -367,7 +368,7 @@ impl ClusterEvidence<'_> {
             .map(|error| error.reason.clone())
             .collect();
 
-        let next_step = if changed_names.is_empty() || is_server_change {
+        let next_step = if changed_names.is_empty() || is_external_server_change {
             advice::for_trend(lead, &self.view.series)
         } else if cause.has_fault() {
             "Check that change, and undo it if it was a mistake."

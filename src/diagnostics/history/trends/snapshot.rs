@@ -98,7 +98,7 @@ impl Trends {
     pub async fn collect_snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
         let _guard = self.analysis_lock.lock().await;
         let taken_at_ms = WallTime::now().as_millis();
-        let ((counts, unanswered), durations, dependencies, latest_crash) = tokio::join!(
+        let ((counts, query_failures), durations, dependencies, latest_crash) = tokio::join!(
             self.gather_histories(0..HISTORY_PARTS),
             async {
                 self.gather_histories(HISTORY_PARTS..2 * HISTORY_PARTS)
@@ -122,7 +122,7 @@ impl Trends {
         let (causes, series, traffic, dependencies) =
             worker::run_blocking("comparing outcomes", analyze).await?;
 
-        let mut view = OutcomesView::new(series, &traffic, &dependencies, unanswered);
+        let mut view = OutcomesView::new(series, &traffic, &dependencies, query_failures);
         if let Some(oldest_onset_age_s) = causes
             .iter()
             .map(|it| it.lead.age_s + it.lead.uncertainty_s)
@@ -181,7 +181,8 @@ fn merge_histories(counts: &[History], durations: &[History]) -> Traffic {
     // Find how far back every counted outcome also has a duration. Older releases recorded only
     // counts, so an upgraded machine's durations cover less time than its counts. Only such
     // machines limit the span.
-    let covered_s = |part| MergedHistory::from_histories(std::slice::from_ref(part)).covered_s();
+    let covered_s =
+        |history| MergedHistory::from_histories(std::slice::from_ref(history)).covered_s();
     let covered_spans = counts
         .iter()
         .zip(durations)

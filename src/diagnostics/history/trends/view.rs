@@ -175,6 +175,7 @@ impl LastingChange {
 }
 
 impl SeriesView {
+    /// Formats the mean duration of one outcome, or `-` if there is none.
     pub fn mean_time(&self) -> String {
         self.mean_ms
             .map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms"))

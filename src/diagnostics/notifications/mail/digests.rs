@@ -186,13 +186,13 @@ fn compose_digest(
     }: &AppAlarm,
     object_count: usize,
 ) -> (String, String) {
-    let subject_phrase = match (class, object_count) {
+    let raiser_phrase = match (class, object_count) {
         (None, _) => "the app has".to_owned(),
         (Some(class), 1) => format!("1 object of class {class} has"),
         (Some(class), _) => format!("{object_count} objects of class {class} have"),
     };
     (
-        format!("Ringfort: {subject_phrase} raised the alarm {name}"),
+        format!("Ringfort: {raiser_phrase} raised the alarm {name}"),
         format!("{text}\nTo do: {to_do}\n"),
     )
 }
@@ -212,13 +212,13 @@ mod tests {
             ("abcd", true),
         ];
 
-        let reported = pages.map(|(ids, is_last)| {
+        let reported_ids = pages.map(|(ids, is_last)| {
             scan.add_page(ObjectIdPage {
                 ids: ids.chars().map(String::from).collect(),
                 next_cursor: (!is_last).then(Vec::new),
             });
             String::from_iter(std::mem::take(&mut scan.unsent_ids))
         });
-        assert_eq!(reported, ["ab", "c", "", "d", "b"]);
+        assert_eq!(reported_ids, ["ab", "c", "", "d", "b"]);
     }
 }

@@ -78,7 +78,7 @@ impl MailLedger {
     /// Returns those of this machine's crash reports that may need a mail. Also prunes the ledger:
     /// a fingerprint is removed once it has no recent report, and a report id once its report is
     /// deleted.
-    pub(super) fn new_crashes(&mut self, mut reports: Vec<Short>, now_ms: u64) -> Vec<Short> {
+    pub(super) fn unhandled_crashes(&mut self, mut reports: Vec<Short>, now_ms: u64) -> Vec<Short> {
         let recent_range_ms = now_ms.saturating_sub(time::millis(UNSENT_MAIL_TTL))
             ..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
         // Use the later of the crash's time and the report's creation time. A machine that was off
@@ -101,7 +101,7 @@ impl MailLedger {
         // A report with an implausible date comes from a wrong clock and may in fact be recent, so
         // mail it too.
         let is_misdated = |crash: &Short| {
-            dates::is_future(effective_time_ms(crash), now_ms)
+            dates::is_too_far_ahead(effective_time_ms(crash), now_ms)
                 || dates::is_too_early(effective_time_ms(crash))
         };
         reports.retain(|crash| {
@@ -187,12 +187,17 @@ mod tests {
         for at_ms in [now_ms, clock_ahead_ms, clock_behind_ms] {
             let mut ledger = MailLedger::default();
             let reports = vec![crash(now_ms - 30 * DAY_MS), crash(at_ms)];
-            assert_eq!(ledger.new_crashes(reports.clone(), now_ms), [crash(at_ms)]);
+            assert_eq!(
+                ledger.unhandled_crashes(reports.clone(), now_ms),
+                [crash(at_ms)]
+            );
             ledger.mailed_fingerprints.insert(crash(at_ms).fingerprint);
             ledger.handled_report_ids.insert(crash(at_ms).id);
             for clock_ms in [now_ms + 4 * DAY_MS, clock_ahead_ms, clock_behind_ms, now_ms] {
                 assert!(
-                    ledger.new_crashes(reports.clone(), clock_ms).is_empty(),
+                    ledger
+                        .unhandled_crashes(reports.clone(), clock_ms)
+                        .is_empty(),
                     "{ledger:?}"
                 );
                 assert!(ledger.mailed_fingerprints.is_empty(), "{ledger:?}");
@@ -214,7 +219,9 @@ mod tests {
         let month_ago_ms = 20_970 * DAY_MS;
         let crash = report(now_ms, month_ago_ms, Kind::Power, "killed");
         assert_eq!(
-            MailLedger::default().new_crashes(vec![crash], now_ms).len(),
+            MailLedger::default()
+                .unhandled_crashes(vec![crash], now_ms)
+                .len(),
             1
         );
     }

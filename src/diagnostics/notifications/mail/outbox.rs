@@ -49,7 +49,7 @@ pub struct Outbox {
     pub(super) directory: PathBuf,
     stopping: ShutdownSignal,
     /// The number of mails queued since the process started.
-    queued_count: AtomicU32,
+    total_queued_count: AtomicU32,
     delivery: Mutex<DeliveryState>,
     /// Signals that a mail may be ready to send.
     pub(super) mail_ready: Notify,
@@ -132,7 +132,7 @@ impl Outbox {
         Self {
             directory: data_dir.join("bundles/mail"),
             stopping,
-            queued_count: AtomicU32::default(),
+            total_queued_count: AtomicU32::default(),
             delivery: Mutex::default(),
             mail_ready: Notify::new(),
         }
@@ -150,7 +150,7 @@ impl Outbox {
         let prefix = format!(
             "{:016x}-{:08x}",
             WallTime::now().as_millis(),
-            self.queued_count.fetch_add(1, Ordering::Relaxed)
+            self.total_queued_count.fetch_add(1, Ordering::Relaxed)
         );
         let directory = self.directory.clone();
         let recipients = options.to.clone();
@@ -159,9 +159,9 @@ impl Outbox {
         worker::run_blocking("queueing a mail", move || {
             fs::create_dir_all(&directory).map_err(to_node_error)?;
             let write = |(index, to): (usize, String)| {
-                let file = directory.join(format!("{prefix}-{index}.mail"));
-                data_dir::write_atomically(&file, &[to.as_bytes(), b"\n", &mail].concat())
-                    .map(|()| file)
+                let mail_path = directory.join(format!("{prefix}-{index}.mail"));
+                data_dir::write_atomically(&mail_path, &[to.as_bytes(), b"\n", &mail].concat())
+                    .map(|()| mail_path)
                     .map_err(to_node_error)
             };
             recipients.into_iter().enumerate().map(write).collect()
@@ -249,9 +249,9 @@ impl Outbox {
                 continue;
             }
 
-            let file = path.clone();
+            let mail_path = path.clone();
             let result = Relay::with_session(options, COMMAND_TIMEOUT, move |relay| {
-                send_file(relay, &file)
+                send_file(relay, &mail_path)
             })
             .await;
 

@@ -34,7 +34,7 @@ pub(super) fn list_queued_mails(
         let Some(queued_at_ms) = queued_at_ms(path) else {
             return true;
         };
-        if dates::is_future(queued_at_ms, now_ms) {
+        if dates::is_too_far_ahead(queued_at_ms, now_ms) {
             // The mail was queued while the clock was ahead, so reset its queue time to now.
             // Otherwise an undeliverable mail would not expire until after that future time.
             let _set_result = set_queued_at_ms(path, now_ms);

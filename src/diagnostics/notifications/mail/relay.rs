@@ -89,7 +89,7 @@ impl Relay {
             .await
             .map_err(|error| unreachable_error(error.to_string()))?;
         let options = options.clone();
-        let session = move || {
+        let run_session = move || {
             let mut last_error = "it has no address".to_owned();
             for address in addresses {
                 let connector = Connector {
@@ -111,7 +111,7 @@ impl Relay {
             }
             Ok(Err(unreachable_error(last_error)))
         };
-        worker::run_blocking("sending a mail", session)
+        worker::run_blocking("sending a mail", run_session)
             .await
             .map_err(|error| FailureKind::Unreachable.with_reason(error))?
     }
@@ -218,7 +218,11 @@ impl Relay {
     }
 
     /// Logs in, and sends `MAIL FROM` and one `RCPT TO` for each recipient.
-    fn send_envelope(&mut self, to: &[String], is_eight_bit: bool) -> Result<(), RelayFailure> {
+    fn send_envelope(
+        &mut self,
+        recipients: &[String],
+        is_eight_bit: bool,
+    ) -> Result<(), RelayFailure> {
         self.log_in()?;
 
         let parse_address = |text: &str| {
@@ -231,13 +235,14 @@ impl Relay {
                 .map_err(invalid_address_error)
         };
         let sender = parse_address(&self.options.from)?;
-        let to = to
+        let recipients = recipients
             .iter()
-            .map(|to| parse_address(to))
+            .map(|text| parse_address(text))
             .collect::<Result<Vec<_>, _>>()?;
 
         let parameters = [
-            to.iter()
+            recipients
+                .iter()
                 .chain([&sender])
                 .any(|it| !it.to_string().is_ascii())
                 .then_some(MailParameter::SmtpUtfEight),
@@ -248,7 +253,7 @@ impl Relay {
         self.connection
             .command(mail_from)
             .map_err(|error| classify_error(&error))?;
-        for recipient in to {
+        for recipient in recipients {
             self.connection
                 .command(Rcpt::new(recipient, Vec::new()))
                 .map_err(|error| classify_error(&error))?;

@@ -3,7 +3,7 @@
 
 use lettre::message::{MultiPart, SinglePart};
 
-use super::{Mailer, SendError, attachment};
+use super::{Mailer, SendError, build_attachment};
 use crate::bundle::sealed;
 use ringfort_runtime::error::NodeError;
 
@@ -40,7 +40,7 @@ impl Mailer {
             .singlepart(SinglePart::plain(
                 "`ringfort bundle summary` reads the attachment.\n".to_owned(),
             ))
-            .singlepart(attachment(&file_name, bytes)?);
+            .singlepart(build_attachment(&file_name, bytes)?);
 
         let subject = format!("Ringfort: summary of cluster {cluster_id}");
         let mail = options.compose(&subject, parts).map_err(SendError::from)?;

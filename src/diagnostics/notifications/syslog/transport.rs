@@ -279,11 +279,11 @@ async fn connect(
     }
 
     let authorities = authorities.clone();
-    let root_store = worker::run_blocking("reading certificate authorities", move || {
+    let load_roots_task = worker::run_blocking("reading certificate authorities", move || {
         Ok(roots::load(authorities.as_deref()).map(roots::build_store))
     });
     endpoint
-        .connect(root_store.await??)
+        .connect(load_roots_task.await??)
         .await
         .map_err(|source| SyslogError::ConnectTls { source })
 }

@@ -301,14 +301,14 @@ mod tests {
     }
 
     fn total_and_active_counts(tables: &[ContactTable]) -> (u64, u64) {
-        let union = DeviceSample::union(
+        let all_time_union = DeviceSample::union(
             tables
                 .iter()
                 .map(|table| table.all_time_sample("f"))
                 .collect(),
             5000,
         );
-        let recent = DeviceSample::union(
+        let recent_union = DeviceSample::union(
             tables
                 .iter()
                 .map(|table| table.recent_sample("f", 5000))
@@ -316,8 +316,8 @@ mod tests {
             5000,
         );
         (
-            union.estimate_count(|_| true),
-            recent.estimate_count(|at_s| is_active(at_s, 5000)),
+            all_time_union.estimate_count(|_| true),
+            recent_union.estimate_count(|at_s| is_active(at_s, 5000)),
         )
     }
 

@@ -130,7 +130,7 @@ impl ReadBatch {
 
         apply_event(read, &self.kv);
         read.perform_effects(&self.kv);
-        if !read.has_work() {
+        if !read.should_continue() {
             *slot = None;
             return;
         }
@@ -196,7 +196,7 @@ fn parse_responses(
     };
 
     let to_response = |context| match context {
-        Ok(context) => OwnerResponse::Input(owner, Input::Digest(context)),
+        Ok(context) => OwnerResponse::ForStateMachine(owner, Input::Digest(context)),
         Err(RefusalReason::StaleEpoch) => OwnerResponse::Stale(owner, view_index),
         Err(
             RefusalReason::Unavailable
@@ -204,7 +204,7 @@ fn parse_responses(
             | RefusalReason::BelowPurgeFloor
             | RefusalReason::Invalid
             | RefusalReason::ReadFailed,
-        ) => OwnerResponse::Input(owner, Input::Refused),
+        ) => OwnerResponse::ForStateMachine(owner, Input::Refused),
     };
     read_indexes
         .iter()
@@ -238,7 +238,10 @@ mod tests {
         assert_eq!(
             parse(Some(complete_response)),
             [
-                (3, OwnerResponse::Input(owner, Input::Digest(None))),
+                (
+                    3,
+                    OwnerResponse::ForStateMachine(owner, Input::Digest(None))
+                ),
                 (7, OwnerResponse::Stale(owner, 9))
             ]
         );
@@ -249,7 +252,10 @@ mod tests {
         ] {
             assert_eq!(
                 parse(bad_response),
-                [3, 7].map(|read_index| (read_index, OwnerResponse::Input(owner, Input::Refused)))
+                [3, 7].map(|read_index| (
+                    read_index,
+                    OwnerResponse::ForStateMachine(owner, Input::Refused)
+                ))
             );
         }
     }

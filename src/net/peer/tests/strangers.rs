@@ -705,7 +705,7 @@ async fn a_guest_may_send_one_request() {
         guest::send_join_request(&address, Authority::new().fingerprint(), b"n4", TIMEOUT).await;
     std::assert_matches!(
         wrong_authority_result,
-        Err(GuestError::Unreachable { .. }),
+        Err(GuestError::ExchangeFailed { .. }),
         "{wrong_authority_result:?}"
     );
     let opening_bytes = [
@@ -730,7 +730,7 @@ async fn a_guest_may_send_one_request() {
     .await;
     std::assert_matches!(
         oversized_result,
-        Err(GuestError::Unreachable { .. }),
+        Err(GuestError::ExchangeFailed { .. }),
         "{oversized_result:?}"
     );
     assert_counted_and_healthy(&node1, &node2, TransportEvent::FrameTooLong, 1).await;
@@ -750,7 +750,13 @@ async fn concurrent_guest_requests_are_limited() {
     let excess_guest = async {
         node1.wait_for_blocked_requests(JOIN_REQUESTS_MAX).await;
         std::assert_matches!(request_join(b"late").await, Err(GuestError::Busy { .. }));
-        assert_counted_and_healthy(&node1, &node2, TransportEvent::JoinOrReportBusy, 1).await;
+        assert_counted_and_healthy(
+            &node1,
+            &node2,
+            TransportEvent::JoinOrCrashReportOverLimit,
+            1,
+        )
+        .await;
         node1.inbox.release_gate.add_permits(JOIN_REQUESTS_MAX);
     };
     let (responses, ()) = tokio::join!(guests, excess_guest);

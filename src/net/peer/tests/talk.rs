@@ -172,7 +172,7 @@ async fn the_number_of_pending_requests_is_limited() {
     node2.inbox.release_gate.add_permits(PEER_CALLS_MAX);
     assert!(join_all(calls).await.iter().all(Result::is_ok));
     assert_eq!(node1.call(&node2, Lane::Requests, b"ab").await, b"ba");
-    assert_eq!(node1.event_count(TransportEvent::QueueFull), 1);
+    assert_eq!(node1.event_count(TransportEvent::SendQueueFull), 1);
 }
 
 #[tokio::test]
@@ -192,7 +192,7 @@ async fn a_peer_that_sends_too_many_requests_is_refused() {
         .call(node2.id, Lane::Requests, b"ab", TIMEOUT)
         .await;
     assert_eq!(excess_call_result, Err(CallError::Busy));
-    assert_eq!(node2.event_count(TransportEvent::RequestBusy), 1);
+    assert_eq!(node2.event_count(TransportEvent::RequestOverLimit), 1);
     assert_eq!(
         node1.call(&node2, Lane::Control, b"ab").await,
         b"ba",

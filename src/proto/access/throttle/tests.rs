@@ -37,7 +37,7 @@ fn waits_start_after_the_free_failures_and_double_up_to_the_cap() {
 }
 
 #[test]
-fn concurrent_attempts_are_counted_like_sequential_attempts() {
+fn attempts_in_flight_count_as_failures() {
     let mut throttle = Throttle::new(10, FAILURE_EXPIRY_MS);
     let admitted_count = (0..1000)
         .filter(|_| throttle.begin_attempt(&[(key(1), RULE)], 7).is_ok())

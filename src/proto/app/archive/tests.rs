@@ -52,7 +52,7 @@ impl Register {
 struct CounterObject {
     row: Register,
     archive: Register,
-    is_removed: bool,
+    removes_itself_on_call: bool,
     now_ms: u64,
 }
 
@@ -87,7 +87,7 @@ impl CounterObject {
             TurnStep::Run { .. } => {
                 let count = turn.row().state.as_ref().map_or(0, parse_count) + 1;
                 let result = serde_json::value::to_raw_value(&count).unwrap();
-                let state = (!self.is_removed).then(|| result.clone());
+                let state = (!self.removes_itself_on_call).then(|| result.clone());
                 turn.on_method_result(
                     Ok(ObjectChange {
                         state,
@@ -172,7 +172,7 @@ fn an_archive_is_deleted_when_its_keys_have_expired() {
 #[test]
 fn a_removed_object_leaves_no_archive() {
     let mut counter = CounterObject::after_calls(39);
-    counter.is_removed = true;
+    counter.removes_itself_on_call = true;
     counter.add(40);
     assert!(counter.row().completed_calls.is_empty());
     assert_eq!(counter.row().due_at_ms, Some(counter.now_ms + DAY_MS));
@@ -274,19 +274,20 @@ fn an_archive_is_in_the_partition_of_its_row_even_after_a_restore() {
     let archives_bucket = BucketId(9 | COLOCATED_BIT);
     for id in 0..100 {
         let id = Key::new(format!("door-{id}").into_bytes()).unwrap();
-        let [row, restored_row] = [3, 7].map(|bucket_id| IndexKey::new(BucketId(bucket_id), &id));
-        let original_key = archive_key(&row).unwrap();
-        let restored_key = restored_archive_key(&original_key, restored_row.bucket()).unwrap();
+        let [row_key, restored_row_key] =
+            [3, 7].map(|bucket_id| IndexKey::new(BucketId(bucket_id), &id));
+        let original_key = archive_key(&row_key).unwrap();
+        let restored_key = restored_archive_key(&original_key, restored_row_key.bucket()).unwrap();
 
         assert_eq!(
             IndexKey::new(archives_bucket, &original_key).partition(),
-            row.partition()
+            row_key.partition()
         );
         assert_eq!(
             IndexKey::new(archives_bucket, &restored_key).partition(),
-            restored_row.partition()
+            restored_row_key.partition()
         );
-        assert_eq!(Some(restored_key), archive_key(&restored_row));
+        assert_eq!(Some(restored_key), archive_key(&restored_row_key));
     }
 }
 

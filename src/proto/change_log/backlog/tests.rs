@@ -173,12 +173,12 @@ fn buckets_are_served_round_robin_regardless_of_entry_age() {
         sender_partitions.into(),
     );
 
-    for (log, hour, count) in (1..600)
-        .map(|count| (LOG, 1, count))
+    for (log, hour, entry_counter) in (1..600)
+        .map(|entry_counter| (LOG, 1, entry_counter))
         .chain([(second_log, 2, 1)])
     {
         let segment = Segment::at_time(log, PartitionId(0), hour * HOUR_MS);
-        let number = Addressees::UpTo(second_sink).entry_number(actor(1), count);
+        let number = Addressees::UpTo(second_sink).entry_number(actor(1), entry_counter);
         backlog.on_stored(LogKey::Entry(EntryId { segment, number }), 1);
         backlog.on_quorum_read(segment, &DeliveryProgress::default(), 0);
     }

@@ -10,7 +10,7 @@ use super::ledger::{
     BUSY_COMPARISON_INTERVAL_MS, ComparisonLedger, LONG_SEARCH_PAGES, THOROUGH_COMPARISON_PERIOD,
 };
 use super::{
-    CompareMode, CompareTotals, ExchangeEffect, FingerprintPair, MerkleRoot, PAGES_PER_SAMPLE,
+    CompareMode, CompareTotals, ComparisonEffect, FingerprintPair, MerkleRoot, PAGES_PER_SAMPLE,
     RECHECK_DELAY_MS, ReplicaComparison, SAMPLE_INTERVAL_MS, starts_comparison,
 };
 use crate::cluster::merkle::{Difference, LeafSet, Tree};
@@ -220,8 +220,8 @@ fn fingerprints_request(
     request_id: u64,
     difference: &Difference,
     after: Option<u8>,
-) -> ExchangeEffect<u8> {
-    ExchangeEffect::RequestFingerprints {
+) -> ComparisonEffect<u8> {
+    ComparisonEffect::RequestFingerprints {
         request_id,
         scope: difference.search_scope(),
         after,
@@ -246,7 +246,7 @@ fn only_leaves_that_differ_in_both_samples_are_searched() {
         comparison.handle_timeout(SAMPLE_INTERVAL_MS);
         assert_eq!(
             comparison.poll_effect(),
-            Some(ExchangeEffect::RequestLeaves { request_id: 2 })
+            Some(ComparisonEffect::RequestLeaves { request_id: 2 })
         );
 
         comparison.handle_leaves(
@@ -265,7 +265,7 @@ fn only_leaves_that_differ_in_both_samples_are_searched() {
 fn a_search_ends_when_a_new_sample_shows_no_difference() {
     let mut comparison = ReplicaComparison::begin(CompareMode::Settled, 0);
     comparison.handle_leaves(1, one_key_difference(), 0);
-    while let Some(ExchangeEffect::RequestFingerprints { request_id, .. }) =
+    while let Some(ComparisonEffect::RequestFingerprints { request_id, .. }) =
         comparison.poll_effect()
     {
         comparison.handle_fingerprints(request_id, [], [], Some(request_id), 0);
@@ -283,7 +283,7 @@ fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
     let mut comparison = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
     assert_eq!(
         comparison.poll_effect(),
-        Some(ExchangeEffect::RequestLeaves { request_id: 1 })
+        Some(ComparisonEffect::RequestLeaves { request_id: 1 })
     );
     comparison.handle_leaves(1, one_key_difference(), 1);
     assert_eq!(
@@ -309,7 +309,7 @@ fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
     comparison.handle_timeout(3 + RECHECK_DELAY_MS);
     assert_eq!(
         comparison.poll_effect(),
-        Some(ExchangeEffect::Recheck {
+        Some(ComparisonEffect::Recheck {
             request_id: 4,
             keys: vec![2, 3, 4, 5]
         })
@@ -327,7 +327,7 @@ fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
     comparison.handle_recheck(4, &current_fingerprints, 9);
     assert_eq!(
         comparison.poll_effect(),
-        Some(ExchangeEffect::Fetch {
+        Some(ComparisonEffect::Fetch {
             request_id: 5,
             keys: vec![2, 4]
         })
@@ -335,7 +335,7 @@ fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
     comparison.handle_fetched(5, 2, 10);
     assert_eq!(
         comparison.poll_effect(),
-        Some(ExchangeEffect::Send {
+        Some(ComparisonEffect::Send {
             request_id: 6,
             keys: vec![(2, Some(21)), (5, None)]
         })
@@ -345,8 +345,8 @@ fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
         comparison.outcome(),
         Some(CompareTotals {
             differing_key_count: 3,
-            fetched_count: 2,
-            sent_count: 2
+            locally_repaired_count: 2,
+            remotely_merged_count: 2
         })
     );
 }
@@ -397,7 +397,7 @@ fn a_settled_partition_is_repaired_even_if_a_third_owner_changes_it_meanwhile() 
     );
     assert_eq!(
         comparison.poll_effect(),
-        Some(ExchangeEffect::Fetch {
+        Some(ComparisonEffect::Fetch {
             request_id: 4,
             keys: vec![1]
         })
@@ -406,7 +406,7 @@ fn a_settled_partition_is_repaired_even_if_a_third_owner_changes_it_meanwhile() 
     comparison.handle_fetched(4, 1, RECHECK_DELAY_MS);
     assert_eq!(
         comparison.poll_effect(),
-        Some(ExchangeEffect::Send {
+        Some(ComparisonEffect::Send {
             request_id: 5,
             keys: vec![(1, Some(12))]
         })
@@ -467,14 +467,14 @@ impl TwoOwners {
                     now_ms = comparison.poll_timeout();
                     comparison.handle_timeout(now_ms);
                 }
-                Some(ExchangeEffect::RequestLeaves { request_id }) => {
+                Some(ComparisonEffect::RequestLeaves { request_id }) => {
                     comparison.handle_leaves(
                         request_id,
                         self.tree(0).difference(&self.tree(1)),
                         now_ms,
                     );
                 }
-                Some(ExchangeEffect::RequestFingerprints {
+                Some(ComparisonEffect::RequestFingerprints {
                     request_id,
                     scope,
                     after,
@@ -487,7 +487,7 @@ impl TwoOwners {
                     local.retain(|(key, _)| last_key.is_none_or(|last_key| *key <= last_key));
                     comparison.handle_fingerprints(request_id, local, remote, last_key, now_ms);
                 }
-                Some(ExchangeEffect::Recheck { request_id, keys }) => {
+                Some(ComparisonEffect::Recheck { request_id, keys }) => {
                     let pair = |key: &u8| FingerprintPair {
                         local: self.0[0].get(key).copied(),
                         remote: self.0[1].get(key).copied(),
@@ -495,7 +495,7 @@ impl TwoOwners {
                     let current_fingerprints = keys.iter().map(|key| (*key, pair(key))).collect();
                     comparison.handle_recheck(request_id, &current_fingerprints, now_ms);
                 }
-                Some(ExchangeEffect::Fetch { request_id, keys }) => {
+                Some(ComparisonEffect::Fetch { request_id, keys }) => {
                     let mut changed_count = 0;
                     for key in keys {
                         let remote = self.0[1][&key];
@@ -505,7 +505,7 @@ impl TwoOwners {
                     }
                     comparison.handle_fetched(request_id, changed_count, now_ms);
                 }
-                Some(ExchangeEffect::Send { request_id, keys }) => {
+                Some(ComparisonEffect::Send { request_id, keys }) => {
                     let mut sent_count = 0;
                     for (key, remote) in keys {
                         let local = self.0[0][&key];

@@ -14,7 +14,7 @@ use crate::alarm_code::CodeSet;
 use crate::cluster::durability::DurablePositions;
 use crate::cluster::member::identity::SwimIdentity;
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{RELEASE_NAME_BYTES_MAX, SWIM_PACKET_BYTES};
+use ringfort_base::limits::{RELEASE_NAME_BYTES_MAX, SWIM_PACKET_BYTES_MAX};
 use ringfort_base::release;
 
 /// The size limit of a whole message: a SWIM packet plus the sender's report.
@@ -224,7 +224,7 @@ pub(super) fn decode(
         return Err(IgnoreReason::Malformed);
     }
 
-    if packet.len() > SWIM_PACKET_BYTES {
+    if packet.len() > SWIM_PACKET_BYTES_MAX {
         return Err(IgnoreReason::BadLength);
     }
     if !packet.is_empty() {
@@ -247,7 +247,7 @@ mod tests {
     use crate::alarm_code::{ALL_CODES, CodeSet};
     use crate::cluster::durability::{DurablePositions, JournalPosition};
     use ringfort_base::id::{ClusterId, NodeId};
-    use ringfort_base::limits::{RELEASE_NAME_BYTES_MAX, SWIM_PACKET_BYTES};
+    use ringfort_base::limits::{RELEASE_NAME_BYTES_MAX, SWIM_PACKET_BYTES_MAX};
 
     #[test]
     fn the_largest_record_and_the_largest_packet_fit_in_one_message() {
@@ -300,7 +300,7 @@ mod tests {
         };
         let message = encode(ClusterId(u128::MAX), &record, &[]);
         assert!(
-            message.len() + SWIM_PACKET_BYTES <= MEMBER_MESSAGE_BYTES_MAX,
+            message.len() + SWIM_PACKET_BYTES_MAX <= MEMBER_MESSAGE_BYTES_MAX,
             "{} bytes",
             message.len()
         );

@@ -27,6 +27,7 @@ struct Node {
     paused_inbox: Option<Vec<(NodeId, Vec<u8>)>>,
 }
 
+/// A simulated cluster, with its network and its clock.
 struct World {
     now_ms: u64,
     /// The number of messages sent so far, excluding lost messages.
@@ -121,11 +122,11 @@ impl World {
                 self.status_changes.push((now_ms, id, node, state.status));
             }
         }
-        let mut effects = Vec::new();
+        let mut outgoing_messages = Vec::new();
         while let Some(MemberEffect::Send { to, bytes }) = member.poll_effect() {
-            effects.push((to, bytes));
+            outgoing_messages.push((to, bytes));
         }
-        for (to, bytes) in effects {
+        for (to, bytes) in outgoing_messages {
             assert!(bytes.len() <= MEMBER_MESSAGE_BYTES_MAX);
             let delay_ms = 1 + self.rng.next_u64() % 20;
             let is_lost = self.rng.next_u64() % 100 < self.loss_percent;
@@ -231,6 +232,7 @@ impl World {
             .any(|(_, _, _, status)| *status == Status::Down)
     }
 
+    /// The status of `subject`, as `observer` sees it.
     fn status(&self, subject: u64, observer: u64) -> Option<Status> {
         self.nodes[&NodeId(observer)]
             .member

@@ -291,7 +291,7 @@ mod tests {
             report: StatusReport::default(),
         };
         let derive_state = |incarnation, state, previous: &PeerState| {
-            let swim_member = Some((
+            let swim_identity_and_state = Some((
                 SwimIdentity {
                     node: NodeId(2),
                     incarnation,
@@ -300,7 +300,7 @@ mod tests {
                 state,
             ));
             ViewInputs {
-                swim_state: swim_member,
+                swim_state: swim_identity_and_state,
                 record: Some((&record, 90)),
                 connection: ConnectionState::Good,
                 now_ms: 100,

@@ -64,7 +64,7 @@ impl DueRow {
         let offset_s = u64::from(key.partition().0) * SLOT_SECONDS / 256;
         let (section, due_second) = match eligibility {
             PurgeEligibility::Deleted { written_ms } => (DueSection::Deleted, written_ms / 1000),
-            PurgeEligibility::Expires { at_ms } => (
+            PurgeEligibility::EligibleFrom { at_ms } => (
                 DueSection::Expiring,
                 (at_ms.div_ceil(1000) + offset_s).next_multiple_of(SLOT_SECONDS) - offset_s,
             ),
@@ -227,7 +227,8 @@ mod tests {
     #[test]
     fn an_expiring_row_is_never_early_and_at_most_one_slot_late() {
         for at_ms in (0..2_000_000).step_by(999).chain([u64::MAX]) {
-            let delay_s = DueRow::new(&row(0).key, PurgeEligibility::Expires { at_ms }).due_second
+            let delay_s = DueRow::new(&row(0).key, PurgeEligibility::EligibleFrom { at_ms })
+                .due_second
                 - at_ms.div_ceil(1000);
             assert!(delay_s < SLOT_SECONDS);
         }

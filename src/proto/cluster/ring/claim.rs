@@ -125,17 +125,22 @@ impl ClaimInput {
         lists
     }
 
-    /// Chooses the set of the first `len` owners of each partition, without ordering them.
-    fn choose_leading_owners(&self, len: usize) -> OwnerLists {
+    /// Chooses the set of the first `owner_count` owners of each partition, without ordering them.
+    fn choose_leading_owners(&self, owner_count: usize) -> OwnerLists {
         let empty_lists = vec![Vec::new(); PARTITIONS];
         let cost = |partition, node| {
-            Some(if self.was_among_first(partition, len, node) {
+            Some(if self.was_among_first(partition, owner_count, node) {
                 0
             } else {
                 MOVE_COST
             })
         };
-        self.fill_positions(&empty_lists, len, &self.shares.apportion(len), cost)
+        self.fill_positions(
+            &empty_lists,
+            owner_count,
+            &self.shares.apportion(owner_count),
+            cost,
+        )
     }
 
     /// Orders each partition's set of owners. Each node gets a share of each list position in
@@ -170,20 +175,22 @@ impl ClaimInput {
         lists
     }
 
-    /// Whether the node was among the first `len` owners in the partition's previous list.
-    fn was_among_first(&self, partition: usize, len: usize, node: usize) -> bool {
-        self.previous_lists
-            .get(partition)
-            .is_some_and(|list| list.iter().take(len).any(|owner| *owner == Some(node)))
+    /// Whether the node was among the first `owner_count` owners in the partition's previous list.
+    fn was_among_first(&self, partition: usize, owner_count: usize, node: usize) -> bool {
+        self.previous_lists.get(partition).is_some_and(|list| {
+            list.iter()
+                .take(owner_count)
+                .any(|owner| *owner == Some(node))
+        })
     }
 
-    /// Returns the nodes to add to each list so that it has `len` owners, at the lowest total cost.
-    /// `shares` holds the number of lists that each node should be in. `cost` takes a partition and
-    /// a node, and returns `None` if the node is not eligible.
+    /// Returns the nodes to add to each list so that it has `target_len` owners, at the lowest
+    /// total cost. `shares` holds the number of lists that each node should be in. `cost` takes a
+    /// partition and a node, and returns `None` if the node is not eligible.
     fn fill_positions(
         &self,
         lists: &OwnerLists,
-        len: usize,
+        target_len: usize,
         shares: &[usize],
         cost: impl Fn(usize, usize) -> Option<u64>,
     ) -> Vec<Vec<usize>> {
@@ -210,8 +217,9 @@ impl ClaimInput {
         let mut assignment_edges = Vec::new();
         for (partition, list) in lists.iter().enumerate() {
             let partition_vertex = flow.add_vertex();
-            let partition_edge = flow.add_edge(source, partition_vertex, len - list.len(), 0);
-            let capacity_by_zone = self.shares.capacity_by_zone(len, list);
+            let partition_edge =
+                flow.add_edge(source, partition_vertex, target_len - list.len(), 0);
+            let capacity_by_zone = self.shares.capacity_by_zone(target_len, list);
             // Among equally cheap choices, the flow solver takes the edge that was added first. So
             // each partition starts adding edges at a different zone and node. Without this
             // rotation, all partitions would choose the same combination of nodes.

@@ -134,8 +134,8 @@ mod tests {
                 .collect::<BTreeSet<_>>()
         };
         let weak = BucketReplication::from(ReplicationParams { n: 3, r: 1, w: 1 });
-        let health_with = |nodes: &[u64], replication: &[BucketReplication]| {
-            let partitions = health_of(&layout, &live_nodes(nodes), replication);
+        let health_with = |nodes: &[u64], replications: &[BucketReplication]| {
+            let partitions = health_of(&layout, &live_nodes(nodes), replications);
             assert_eq!(partitions.len(), PARTITIONS);
             let first_health = (partitions[0].strict, partitions[0].weak);
             assert!(

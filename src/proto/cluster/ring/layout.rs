@@ -400,7 +400,7 @@ impl Layout {
 
     /// Whether every partition of `node` has another owner, from which lost data could be
     /// recovered.
-    pub fn has_co_owners(&self, node: NodeId) -> bool {
+    pub fn has_co_owners_everywhere(&self, node: NodeId) -> bool {
         let is_sole_owner = |assignment: &Assignment| assignment.current.owners == [node];
         !self
             .assignments()

@@ -99,10 +99,10 @@ impl Assignment {
     /// With W = 1, a write that only this node stored cannot be recovered.
     pub fn refill_sources(&self, node: NodeId, replications: &[BucketReplication]) -> MergeSources {
         let replications = distinct_or_default(replications);
-        let owned_buckets = replications
+        let owned_replications = replications
             .into_iter()
             .filter(|&replication| self.is_owner(node, replication));
-        let requirements = owned_buckets.map(|replication| {
+        let requirements = owned_replications.map(|replication| {
             let rule = self.current.quorum_rule(replication);
             let other_owner_count = rule.owners.iter().filter(|&&owner| owner != node).count();
             let source_count = if Mutant::RefillFromOneOwner.is_on() {
@@ -218,16 +218,16 @@ impl Assignment {
         replications: &[BucketReplication],
     ) -> MergeSources {
         let is_next_list = list.since_version != self.current.since_version;
-        let owned_buckets = replications
+        let owned_replications = replications
             .iter()
             .copied()
             .filter(|&replication| list.quorum_rule(replication).owners.contains(&node));
         // For the current list, skip a bucket whose only owner is this node: it has no source. It
         // needs none, because it was created after the last transition. Had it existed earlier,
         // that transition would have waited for this node to become synced.
-        let owned_buckets = owned_buckets
+        let owned_replications = owned_replications
             .filter(|&replication| is_next_list || list.quorum_rule(replication).owners.len() > 1);
-        let requirements = owned_buckets.map(|replication| {
+        let requirements = owned_replications.map(|replication| {
             let source_count = if is_next_list {
                 self.current.quorum_rule(replication).covering_size
             } else {

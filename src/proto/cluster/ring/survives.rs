@@ -49,8 +49,8 @@ pub struct LimitingQuorum {
     /// The bucket's index in the slice passed to [`fault_tolerance`]. Buckets with the same N, R
     /// and W are represented by the first of them.
     pub bucket_index: usize,
-    /// The role of the list of owners that the quorum belongs to. A partition has two lists while
-    /// its owners change.
+    /// Whether the quorum's owner list serves reads and writes, or only writes. A partition has two
+    /// lists while its owners change.
     pub list_role: ListRole,
     /// The number of owners in that list that are up. A read quorum counts only synced owners,
     /// which have copied all earlier writes.
@@ -92,7 +92,7 @@ pub fn fault_tolerance(
         bucket_indexes.insert(BucketReplication::default(), 0);
     }
 
-    let min_margins = |is_weak: bool| {
+    let margins_of_class = |is_weak: bool| {
         let bucket_indexes = bucket_indexes
             .iter()
             .filter(|(replication, _)| replication.latest.is_weak() == is_weak);
@@ -104,8 +104,8 @@ pub fn fault_tolerance(
             .reduce(Margins::min_margins)
     };
     FaultTolerance {
-        strict: min_margins(false),
-        weak: min_margins(true),
+        strict: margins_of_class(false),
+        weak: margins_of_class(true),
     }
 }
 
@@ -212,12 +212,12 @@ fn tolerated_zone_failures(
     let mut zone_sizes: SmallVec<_, 8> = zones.chunk_by(PartialEq::eq).map(<[_]>::len).collect();
     zone_sizes.sort_unstable_by(|a, b| b.cmp(a));
     let mut spare_owner_count = owners.len().checked_sub(required_count)?;
-    let can_fail = |size: &usize| match spare_owner_count.checked_sub(*size) {
+    let try_lose_zone = |size: &usize| match spare_owner_count.checked_sub(*size) {
         Some(remaining) => {
             spare_owner_count = remaining;
             true
         }
         None => false,
     };
-    Some(zone_sizes.iter().copied().take_while(can_fail).count())
+    Some(zone_sizes.iter().copied().take_while(try_lose_zone).count())
 }

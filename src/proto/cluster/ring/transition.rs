@@ -601,12 +601,12 @@ impl PreferenceList {
         is_refusing: impl Fn(NodeId) -> bool,
     ) -> bool {
         let rule = self.quorum_rule(replication);
-        let answering_count = rule
+        let readable_owner_count = rule
             .owners
             .iter()
             .filter(|&&node| self.is_synced(node) && !is_refusing(node))
             .count();
-        answering_count < rule.min_read_size
+        readable_owner_count < rule.min_read_size
     }
 
     /// Whether the owners that are not in `gone_nodes` together hold every acked write. Also

@@ -55,7 +55,7 @@ pub struct Damage {
 impl ChainHistory {
     /// Starts a new clock epoch if the chain that begins at `at_ms` shows that the clock was set
     /// back.
-    pub(super) fn record_begin(&mut self, at_ms: u64) {
+    pub(super) fn record_chain_start(&mut self, at_ms: u64) {
         let is_dated_ahead =
             |segment: &Segment| segment.until_ms > at_ms + millis(CLOCK_SETBACK_MIN);
         if !self.segments.iter().any(is_dated_ahead) {
@@ -141,7 +141,7 @@ impl ChainHistory {
 }
 
 /// The parts of a period that lie outside `holes`, each with its first and last time.
-pub fn periods_between(
+pub fn periods_outside_holes(
     holes: &[Range<u64>],
     (mut from_ms, until_ms): (u64, u64),
 ) -> Vec<(u64, u64)> {
@@ -163,7 +163,7 @@ pub fn periods_between(
 mod tests {
     use std::time::Duration;
 
-    use super::{ChainHistory, Damage, periods_between};
+    use super::{ChainHistory, Damage, periods_outside_holes};
 
     const MINUTE_MS: u64 = 60_000;
 
@@ -182,7 +182,7 @@ mod tests {
     /// deleted.
     fn periods(history: &ChainHistory, interval_minutes: u64) -> Vec<(u64, u64)> {
         let holes = history.holes(|name| name != "gone", Duration::from_mins(interval_minutes));
-        let periods = periods_between(&holes, (0, 100 * MINUTE_MS)).into_iter();
+        let periods = periods_outside_holes(&holes, (0, 100 * MINUTE_MS)).into_iter();
         periods
             .map(|(from_ms, until_ms)| (from_ms / MINUTE_MS, until_ms / MINUTE_MS))
             .collect()
@@ -235,11 +235,11 @@ mod tests {
     fn a_clock_that_is_set_back_starts_an_epoch() {
         let mut history = history_of(&[("a", 0..=20), ("b", 500..=510)]);
 
-        history.record_begin(510 * MINUTE_MS - 1000);
+        history.record_chain_start(510 * MINUTE_MS - 1000);
         assert_eq!(history.clock_epoch, 0);
 
-        history.record_begin(40 * MINUTE_MS);
-        history.record_begin(40 * MINUTE_MS);
+        history.record_chain_start(40 * MINUTE_MS);
+        history.record_chain_start(40 * MINUTE_MS);
         assert_eq!(history.clock_epoch, 1);
     }
 }

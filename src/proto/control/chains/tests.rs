@@ -48,14 +48,14 @@ fn conditions(node: u64, minute: u64) -> Conditions {
     }
 }
 
-fn without_writer(minute: u64) -> Conditions {
+fn conditions_without_writer(minute: u64) -> Conditions {
     Conditions {
         is_writer_up: false,
         ..conditions(2, minute)
     }
 }
 
-fn begin(state: &mut State, id: u64) {
+fn begin_chain(state: &mut State, id: u64) {
     let command = ChainCommand::Begin {
         id,
         destination: Destination::S3,
@@ -65,7 +65,7 @@ fn begin(state: &mut State, id: u64) {
     state.apply_to_chains(command).unwrap();
 }
 
-fn advance(id: u64) -> ChainCommand {
+fn advance_command(id: u64) -> ChainCommand {
     ChainCommand::Advance {
         id,
         chain: Box::new(chain(Destination::S3)),
@@ -84,21 +84,22 @@ fn only_the_writer_extends_a_healthy_chain() {
 
 #[test]
 fn another_node_continues_a_chain_in_s3() {
-    let step = chain(Destination::S3).next_step(&without_writer(101));
+    let step = chain(Destination::S3).next_step(&conditions_without_writer(101));
 
     std::assert_matches!(step, ChainStep::ExtendAt(at_ms) if at_ms < 101 * MINUTE_MS + 10_000);
 }
 
 #[test]
 fn a_chain_in_a_directory_is_replaced_after_a_grace_period() {
-    let needs_base = [102, 104]
-        .map(|minute| chain(Destination::Directory).needs_new_base(&without_writer(minute)));
+    let needs_base = [102, 104].map(|minute| {
+        chain(Destination::Directory).needs_new_base(&conditions_without_writer(minute))
+    });
 
     assert_eq!(needs_base, [false, true]);
 }
 
 #[test]
-fn a_chain_ends_with_its_settings_its_clock_or_the_disk_space() {
+fn a_chain_ends_without_settings_after_a_clock_jump_when_stale_or_on_low_disk_space() {
     for conditions in [
         Conditions {
             settings_digest: None,
@@ -122,16 +123,16 @@ fn a_chain_ends_with_its_settings_its_clock_or_the_disk_space() {
 #[test]
 fn a_new_chain_inherits_the_cursor_and_replaces_the_old_one_when_its_base_is_stored() {
     let mut state = State::default();
-    begin(&mut state, 1);
-    state.apply_to_chains(advance(1)).unwrap();
+    begin_chain(&mut state, 1);
+    state.apply_to_chains(advance_command(1)).unwrap();
 
-    begin(&mut state, 2);
+    begin_chain(&mut state, 2);
     assert_eq!(
         state.sections.backup_chains.by_id[&2].cursor,
         chain(Destination::S3).cursor
     );
 
-    state.apply_to_chains(advance(2)).unwrap();
+    state.apply_to_chains(advance_command(2)).unwrap();
     assert_eq!(
         Vec::from_iter(state.sections.backup_chains.by_id.keys()),
         [&2]
@@ -141,9 +142,10 @@ fn a_new_chain_inherits_the_cursor_and_replaces_the_old_one_when_its_base_is_sto
 #[test]
 fn only_one_of_two_writers_advances_a_chain() {
     let mut state = State::default();
-    begin(&mut state, 1);
+    begin_chain(&mut state, 1);
 
-    let outcomes = [advance(1), advance(1)].map(|command| state.apply_to_chains(command).is_ok());
+    let outcomes = [advance_command(1), advance_command(1)]
+        .map(|command| state.apply_to_chains(command).is_ok());
 
     assert_eq!(outcomes, [true, false]);
 }
@@ -167,27 +169,30 @@ fn a_chain_with_large_or_many_increments_needs_a_new_base() {
 
 #[test]
 fn commands_and_state_match_the_golden_bytes() {
-    const CHAIN: &str = "01010101010546809bee020001046261736580808080040000809bee02000009";
+    const CHAIN_HEX: &str = "01010101010546809bee020001046261736580808080040000809bee02000009";
     let mut state = State::default();
-    begin(&mut state, 1);
-    state.apply_to_chains(advance(1)).unwrap();
+    begin_chain(&mut state, 1);
+    state.apply_to_chains(advance_command(1)).unwrap();
 
-    let command = postcard::to_vec(&advance(1)).unwrap();
+    let command = postcard::to_vec(&advance_command(1)).unwrap();
     let section = postcard::to_vec(&*state.sections.backup_chains).unwrap();
 
-    assert_eq!(ringfort_base::codec::hex(&command), format!("0101{CHAIN}"));
+    assert_eq!(
+        ringfort_base::codec::hex(&command),
+        format!("0101{CHAIN_HEX}")
+    );
     assert_eq!(
         ringfort_base::codec::hex(&section),
-        format!("0101{CHAIN}00")
+        format!("0101{CHAIN_HEX}00")
     );
 }
 
 #[test]
 fn a_report_of_damage_ends_the_chain_and_matches_the_golden_bytes() {
-    const DAMAGE: &str = "046261736507080178";
+    const DAMAGE_HEX: &str = "046261736507080178";
     let mut state = State::default();
-    begin(&mut state, 1);
-    state.apply_to_chains(advance(1)).unwrap();
+    begin_chain(&mut state, 1);
+    state.apply_to_chains(advance_command(1)).unwrap();
     let command = ChainCommand::ReportDamage {
         destination: Destination::S3,
         damage: Damage {
@@ -205,11 +210,11 @@ fn a_report_of_damage_ends_the_chain_and_matches_the_golden_bytes() {
     assert!(state.sections.backup_chains.by_id.is_empty());
     assert_eq!(
         ringfort_base::codec::hex(&encoded_command),
-        format!("0401{DAMAGE}")
+        format!("0401{DAMAGE_HEX}")
     );
     assert_eq!(
         ringfort_base::codec::hex(&section),
-        format!("0101010462617365809bee02809bee0201{DAMAGE}00")
+        format!("0101010462617365809bee02809bee0201{DAMAGE_HEX}00")
     );
 }
 

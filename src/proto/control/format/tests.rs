@@ -147,7 +147,7 @@ fn a_command_above_the_clusters_level_is_refused() {
 }
 
 #[test]
-fn a_truncated_or_corrupt_state_tail_fails_to_decode() {
+fn state_decodes_only_if_cut_at_a_part_boundary_and_not_corrupt() {
     let mut state = upgraded_cluster();
     state
         .apply(Command::Upgrade(UpdateCommand::Finalize))
@@ -177,7 +177,7 @@ fn a_truncated_or_corrupt_state_tail_fails_to_decode() {
 }
 
 #[test]
-fn prefix_buckets_and_staged_restores_match_golden_bytes() {
+fn put_by_prefix_and_update_restore_commands_match_golden_bytes() {
     use crate::control::restore::UnfinishedRestore;
     use crate::control::schemas::SchemaCommand::PutByPrefix;
 

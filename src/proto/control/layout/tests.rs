@@ -82,14 +82,14 @@ fn full_progress_report(state: &State, node: NodeId) -> ClusterChange {
 /// Lets every member report full progress, repeatedly, until the layout stops changing.
 pub(in crate::control) fn finish_transitions(state: &mut State) {
     for _ in 0..20 {
-        let before = state.clone();
+        let state_before = state.clone();
         let nodes: Vec<NodeId> = state.members.keys().copied().collect();
         for node in nodes {
             let report = full_progress_report(state, node);
             // Ignore the result: a report from a removed node is refused.
             let _report_result: Result<_, _> = apply_change(state, report);
         }
-        if *state == before {
+        if *state == state_before {
             return;
         }
     }
@@ -293,7 +293,7 @@ fn a_removal_that_loses_data_is_refused_unless_the_loss_is_accepted() {
     join(&mut state);
     let node = NodeId(1);
     let remove = |accept_loss| remove_node(node, accept_loss);
-    let before = state.clone();
+    let state_before = state.clone();
     assert_eq!(
         apply_change(&mut state, remove(false)),
         Err(Refused::WouldLoseData {
@@ -301,7 +301,7 @@ fn a_removal_that_loses_data_is_refused_unless_the_loss_is_accepted() {
             partitions: 256
         })
     );
-    assert!(state == before);
+    assert!(state == state_before);
     assert_eq!(apply_change(&mut state, remove(true)), Ok(Applied::Removed));
     finish_transitions(&mut state);
     assert_eq!(
@@ -567,14 +567,14 @@ fn a_quorum_change_needs_a_transition_only_with_several_owners() {
     assert_eq!(state.apply(put_bucket(3, 2, 2)), Ok(Applied::Changed));
     assert!(state.buckets["a"].replication.previous.is_some());
     assert!(!state.layout.has_no_transitions());
-    let before = state.clone();
+    let state_before = state.clone();
     assert_eq!(
         state.apply(put_bucket(3, 1, 3)),
         Err(Refused::Layout(
             transition::LayoutChangeError::ReplicationChangePending
         ))
     );
-    assert!(state == before);
+    assert!(state == state_before);
     finish_transitions(&mut state);
     assert_eq!(
         (

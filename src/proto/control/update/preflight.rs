@@ -41,7 +41,9 @@ pub fn check(state: &State, launcher_release: Option<&str>) -> Result<(), Unsupp
         });
     }
 
-    if let Some(launcher_release) = launcher_release.filter(|name| !release::is_supported(name)) {
+    if let Some(launcher_release) =
+        launcher_release.filter(|version| !release::is_supported(version))
+    {
         return Err(UnsupportedUpdate::OutdatedLauncher(
             launcher_release.to_owned(),
         ));

@@ -25,7 +25,7 @@ use ringfort_base::codec;
 
 /// The parent folder of all chain folders. It is in the same directory as the bases.
 pub const INCREMENTS_FOLDER: &str = "increments";
-const PREFIX: &str = "ringfort-";
+const NAME_PREFIX: &str = "ringfort-";
 const INCREMENT_SUFFIX: &str = ".increment.gz";
 const CHECKSUM_SUFFIX: &str = ".sha256";
 const BASE_CHECKSUM_SUFFIX: &str = ".base.sha256";
@@ -51,7 +51,7 @@ pub fn folder_of(base_name: &str) -> String {
 pub fn is_chain_file(path: &str) -> bool {
     matches!(
         *path.split('/').collect::<Vec<_>>(),
-        [INCREMENTS_FOLDER, stem, name] if stem.starts_with(PREFIX) && name.starts_with(PREFIX)
+        [INCREMENTS_FOLDER, stem, name] if stem.starts_with(NAME_PREFIX) && name.starts_with(NAME_PREFIX)
     )
 }
 
@@ -68,7 +68,7 @@ pub fn base_checksum_name(time: BaseTime, Checksum(sum): Checksum) -> String {
         epoch => format!("-{epoch}"),
     };
     format!(
-        "{PREFIX}{}-{}{epoch}{BASE_CHECKSUM_SUFFIX}",
+        "{NAME_PREFIX}{}-{}{epoch}{BASE_CHECKSUM_SUFFIX}",
         time.at_ms,
         codec::hex(&sum)
     )
@@ -92,12 +92,12 @@ impl Link {
         let Self { at_ms, previous_ms } = self;
         let sum = checksum.map_or_default(|Checksum(sum)| format!("-{}", codec::hex(&sum)));
         let suffix = if is_encrypted { ENCRYPTED_SUFFIX } else { "" };
-        format!("{PREFIX}{at_ms}-{previous_ms}{sum}{INCREMENT_SUFFIX}{suffix}")
+        format!("{NAME_PREFIX}{at_ms}-{previous_ms}{sum}{INCREMENT_SUFFIX}{suffix}")
     }
 
     pub fn checksum_name(self, Checksum(sum): Checksum) -> String {
         format!(
-            "{PREFIX}{}-{}{CHECKSUM_SUFFIX}",
+            "{NAME_PREFIX}{}-{}{CHECKSUM_SUFFIX}",
             self.at_ms,
             codec::hex(&sum)
         )
@@ -107,6 +107,7 @@ impl Link {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IncrementFile {
     pub name: String,
+    /// The size of the file.
     pub bytes: u64,
     pub link: Link,
     pub checksum: Checksum,
@@ -139,7 +140,10 @@ impl ChainFiles {
     pub fn parse(listing: &[(String, u64)]) -> Option<Self> {
         let checksums_with = |suffix: &'static str| {
             listing.iter().filter_map(move |(name, _)| {
-                let mut fields = name.strip_prefix(PREFIX)?.strip_suffix(suffix)?.split('-');
+                let mut fields = name
+                    .strip_prefix(NAME_PREFIX)?
+                    .strip_suffix(suffix)?
+                    .split('-');
                 let at_ms: u64 = fields.next()?.parse().ok()?;
                 let checksum = Checksum(codec::from_hex(fields.next()?)?);
                 let clock_epoch: u32 = fields.next().unwrap_or("0").parse().ok()?;
@@ -152,7 +156,7 @@ impl ChainFiles {
             .collect();
 
         let parse_increment = |(name, bytes): &(String, u64)| {
-            let fields = without_encrypted_suffix(name).strip_prefix(PREFIX)?;
+            let fields = without_encrypted_suffix(name).strip_prefix(NAME_PREFIX)?;
             let mut fields = fields.strip_suffix(INCREMENT_SUFFIX)?.split('-');
             let link = Link {
                 at_ms: fields.next()?.parse().ok()?,
@@ -180,7 +184,7 @@ impl ChainFiles {
 
     /// The time of the chain's newest snapshot at or before `at_ms`. That snapshot may depend on a
     /// missing increment.
-    pub fn moment_until(&self, at_ms: u64) -> Option<u64> {
+    pub fn newest_snapshot_until(&self, at_ms: u64) -> Option<u64> {
         let newest_increment = self.increments.range(..=at_ms).next_back();
         let moment_ms = newest_increment.map_or(self.base_ms, |(moment_ms, _)| *moment_ms);
         (moment_ms <= at_ms).then_some(moment_ms)
@@ -237,10 +241,10 @@ mod tests {
     }
 
     #[test]
-    fn the_moment_is_never_after_the_requested_time() {
+    fn the_chosen_snapshot_is_never_after_the_requested_time() {
         let chain = chain(&[(200, 100), (300, 200)]);
 
-        let moments = [99, 100, 299, 300].map(|at_ms| chain.moment_until(at_ms));
+        let moments = [99, 100, 299, 300].map(|at_ms| chain.newest_snapshot_until(at_ms));
 
         assert_eq!(moments, [None, Some(100), Some(200), Some(300)]);
     }

@@ -4,11 +4,11 @@
 use super::{ChangedKey, Cursor, Position, RUNS_MAX, Replica, Runs};
 use ringfort_base::id::NodeId;
 
-fn at(run: u64, seqno: u64) -> Position {
+fn position(run: u64, seqno: u64) -> Position {
     Position { run, seqno }
 }
 
-fn reader(node: u64, fingerprint: u64, listed_seqno: Option<u64>) -> Replica {
+fn reader_replica(node: u64, fingerprint: u64, listed_seqno: Option<u64>) -> Replica {
     Replica {
         node: NodeId(node),
         fingerprint,
@@ -19,57 +19,67 @@ fn reader(node: u64, fingerprint: u64, listed_seqno: Option<u64>) -> Replica {
 
 #[test]
 fn a_new_run_starts_above_every_issued_position() {
-    let runs = Runs::default().reserving(at(1, 500)).unwrap();
+    let runs = Runs::default()
+        .with_reservation_for(position(1, 500))
+        .unwrap();
 
     assert!(runs.first_seqno(Some(20)) >= 500);
 }
 
 #[test]
 fn a_position_within_the_reservation_needs_no_write() {
-    let runs = Runs::default().reserving(at(1, 500)).unwrap();
+    let runs = Runs::default()
+        .with_reservation_for(position(1, 500))
+        .unwrap();
 
-    assert_eq!(runs.reserving(at(1, 900)), None);
+    assert_eq!(runs.with_reservation_for(position(1, 900)), None);
 }
 
 #[test]
 fn a_restored_directory_lists_the_numbers_that_it_assigns_again() {
-    let restored = Runs::default().reserving(at(1, 500)).unwrap();
+    let restored_runs = Runs::default()
+        .with_reservation_for(position(1, 500))
+        .unwrap();
 
-    let since = restored.resolve(Some(at(1, u64::MAX)));
+    let since_seqno = restored_runs.first_seqno_to_list(Some(position(1, u64::MAX)));
 
-    assert_eq!(since, restored.first_seqno(Some(20)));
+    assert_eq!(since_seqno, restored_runs.first_seqno(Some(20)));
 }
 
 #[test]
 fn a_forgotten_run_lists_all_keys() {
     let mut runs = Runs::default();
     for run in 0..=RUNS_MAX as u64 {
-        runs = runs.reserving(at(run, runs.first_seqno(None))).unwrap();
+        runs = runs
+            .with_reservation_for(position(run, runs.first_seqno(None)))
+            .unwrap();
     }
 
-    assert_eq!(runs.resolve(Some(at(0, 7))), 0);
+    assert_eq!(runs.first_seqno_to_list(Some(position(0, 7))), 0);
 }
 
 #[test]
 fn a_cursor_that_lacks_the_node_stops_its_purges() {
-    let runs = Runs::default().reserving(at(1, 500)).unwrap();
+    let runs = Runs::default()
+        .with_reservation_for(position(1, 500))
+        .unwrap();
 
     assert_eq!(
-        runs.purge_limit([Some(at(1, 400)), None].into_iter()),
+        runs.purge_limit([Some(position(1, 400)), None].into_iter()),
         Some(0)
     );
 }
 
 #[test]
 fn a_repaired_copy_is_not_saved_again() {
-    let replicas = [reader(1, 7, None), reader(2, 7, Some(30))];
+    let replicas = [reader_replica(1, 7, None), reader_replica(2, 7, Some(30))];
 
     assert!(!ChangedKey(&replicas).must_be_saved(7, true));
 }
 
 #[test]
 fn a_repaired_copy_is_saved_if_quorums_need_not_overlap() {
-    let replicas = [reader(1, 7, None), reader(2, 7, Some(30))];
+    let replicas = [reader_replica(1, 7, None), reader_replica(2, 7, Some(30))];
 
     assert!(ChangedKey(&replicas).must_be_saved(7, false));
 }
@@ -77,23 +87,27 @@ fn a_repaired_copy_is_saved_if_quorums_need_not_overlap() {
 #[test]
 fn a_write_in_flight_holds_back_only_its_own_node() {
     let replicas = [
-        reader(1, 8, Some(30)),
-        reader(2, 7, Some(40)),
-        reader(3, 7, Some(50)),
+        reader_replica(1, 8, Some(30)),
+        reader_replica(2, 7, Some(40)),
+        reader_replica(3, 7, Some(50)),
     ];
-    let mut cursor: Cursor = (1..=3).map(|node| (NodeId(node), at(1, 100))).collect();
+    let mut cursor: Cursor = (1..=3)
+        .map(|node| (NodeId(node), position(1, 100)))
+        .collect();
 
-    ChangedKey(&replicas).hold_back(&mut cursor, Some(8), 2);
+    ChangedKey(&replicas).rewind_cursor(&mut cursor, Some(8), 2);
 
     assert_eq!(
-        Vec::from_iter(cursor.values().map(|it| it.seqno)),
+        Vec::from_iter(cursor.values().map(|node_position| node_position.seqno)),
         [30, 100, 100]
     );
 }
 
 #[test]
 fn runs_match_the_golden_bytes() {
-    let runs = Runs::default().reserving(at(5, 70)).unwrap();
+    let runs = Runs::default()
+        .with_reservation_for(position(5, 70))
+        .unwrap();
 
     assert_eq!(postcard::to_vec(&runs).unwrap(), [1, 5, 0xc6, 0x80, 0x40]);
 }

@@ -359,14 +359,14 @@ impl Field {
         let age_cutoff = Stamp(now.0.saturating_sub(RESET_RETENTION_MS << 16));
         self.drop_resets_before(
             count_cutoff
-                .max(self.name_bytes_cutoff())
+                .max(self.removed_names_cutoff())
                 .map_or(age_cutoff, |stamp| stamp.max(age_cutoff)),
         );
     }
 
     /// Adds up the name lengths of removed fields, newest removal first. Returns the timestamp of
     /// the first removal that takes the sum above [`REMOVED_NAMES_BYTES_MAX`].
-    fn name_bytes_cutoff(&self) -> Option<Stamp> {
+    fn removed_names_cutoff(&self) -> Option<Stamp> {
         let mut removals = Vec::new();
         self.collect_removals(&mut removals);
         removals.sort_unstable();

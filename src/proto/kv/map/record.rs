@@ -132,7 +132,7 @@ impl Field {
         self.items.is_empty() && self.children.is_empty()
     }
 
-    fn latest_item(&self) -> Option<(Stamp, Dot, Shape)> {
+    fn latest_own_write(&self) -> Option<(Stamp, Dot, Shape)> {
         #[cfg(test)]
         super::tests::count_shape_read();
         self.items
@@ -141,27 +141,27 @@ impl Field {
             .find_map(|item| Some((item.stamp, item.dot, item.shape()?)))
     }
 
-    fn latest_in_subtree(&self) -> Option<(Stamp, Dot, Shape)> {
+    fn latest_subtree_write(&self) -> Option<(Stamp, Dot, Shape)> {
         let latest_in_children = self
             .children
             .values()
-            .filter_map(Self::latest_in_subtree)
+            .filter_map(Self::latest_subtree_write)
             .max();
-        self.latest_item()
+        self.latest_own_write()
             .max(latest_in_children.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
     }
 
     /// Whether the field is visible in the JSON. The children are searched in reverse order for
     /// speed: a patch removes fields in name order, so the remaining children are at the end.
     pub(super) fn exists(&self) -> bool {
-        self.latest_item().is_some() || self.children.values().rev().any(Self::exists)
+        self.latest_own_write().is_some() || self.children.values().rev().any(Self::exists)
     }
 
     /// Whether the field has this shape or does not exist. Each edit checks that all ancestors of
     /// the edited field are maps, so `Shape::Map` has a fast path that skips the descendants.
     pub(super) fn allows_shape(&self, shape: Shape) -> bool {
         let is_map_or_unset = self
-            .latest_item()
+            .latest_own_write()
             .is_none_or(|(.., item_shape)| item_shape == Shape::Map);
         shape == Shape::Map && is_map_or_unset
             || self
@@ -172,7 +172,7 @@ impl Field {
     /// The shape of the latest write to the field or its descendants. `None` if the field does not
     /// exist.
     pub(super) fn shape(&self) -> Option<Shape> {
-        self.latest_in_subtree().map(|(.., shape)| shape)
+        self.latest_subtree_write().map(|(.., shape)| shape)
     }
 
     /// The dot and JSON of the field's base. `None` if there is no base, or its shape is not

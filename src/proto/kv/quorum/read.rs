@@ -37,6 +37,7 @@ pub const HEDGE_DELAY_MS: u64 = 30;
 /// How long a read stays open after its answer, to repair owners that respond late.
 const REPAIR_WAIT_MS: u64 = 500;
 
+/// An owner's response to a request of the read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
     /// The causal context of the owner's object, or `None` if the owner has no object for the key.
@@ -128,6 +129,7 @@ struct Owner {
 /// The state of one quorum read, from its first requests to the end of read repair.
 #[derive(Debug)]
 pub struct Read {
+    /// The kind of the key's bucket, which decides how objects are merged.
     kind: Kind,
     read_rule: Quorum,
     /// A value is settled when the owners that hold it satisfy all of these rules.
@@ -296,11 +298,11 @@ impl Read {
 
     /// The owners in the read rule that have answered.
     fn responders(&self) -> impl Iterator<Item = &Owner> {
-        let has_responded =
+        let is_responder =
             |owner: &&Owner| matches!(owner.state, OwnerState::Digest(_) | OwnerState::Object(_));
         self.owners
             .iter()
-            .filter(has_responded)
+            .filter(is_responder)
             .filter(|owner| self.read_rule.owners.contains(&owner.id))
     }
 

@@ -73,6 +73,7 @@ impl PreWriteRead {
     }
 }
 
+/// An owner's response to the write, which the caller passes to [`Write::handle`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// The owner has merged the write durably.

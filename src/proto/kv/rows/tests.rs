@@ -287,24 +287,24 @@ fn unordered_rows_unrequested_rows_and_an_empty_non_final_page_are_refused() {
     );
 }
 
-fn uniform_rules(owners: &[NodeId], needed_count: usize) -> Vec<(PartitionId, Quorum)> {
-    let rule = Quorum {
+fn same_quorum_everywhere(owners: &[NodeId], needed_count: usize) -> Vec<(PartitionId, Quorum)> {
+    let quorum = Quorum {
         owners: owners.to_vec(),
         needed_count,
     };
     PartitionId::all()
-        .map(|partition| (partition, rule.clone()))
+        .map(|partition| (partition, quorum.clone()))
         .collect()
 }
 
 #[test]
 fn a_quorum_of_two_assigns_all_partitions_to_the_same_two_nodes() {
-    let mut rules = uniform_rules(&[NODE_A, NODE_B, NODE_C], 2);
-    for (_, rule) in rules.iter_mut().skip(100) {
-        rule.owners.rotate_left(1);
+    let mut partition_quorums = same_quorum_everywhere(&[NODE_A, NODE_B, NODE_C], 2);
+    for (_, quorum) in partition_quorums.iter_mut().skip(100) {
+        quorum.owners.rotate_left(1);
     }
     let assignment = assign_partitions(
-        &rules,
+        &partition_quorums,
         &[vec![NODE_A], vec![NODE_C, NODE_B], vec![]],
         &BTreeMap::new(),
     )
@@ -314,7 +314,7 @@ fn a_quorum_of_two_assigns_all_partitions_to_the_same_two_nodes() {
         BTreeMap::from([(NODE_A, Partitions::ALL), (NODE_C, Partitions::ALL)])
     );
     let assignment = assign_partitions(
-        &rules,
+        &partition_quorums,
         &[vec![NODE_A], vec![NODE_B], vec![NODE_C]],
         &BTreeMap::new(),
     )
@@ -330,7 +330,7 @@ fn a_quorum_of_two_assigns_all_partitions_to_the_same_two_nodes() {
 fn a_third_node_is_assigned_only_the_partitions_that_another_node_cannot_serve() {
     let unavailable = Partitions::from_iter([PartitionId(0), PartitionId(255)]);
     let assignment = assign_partitions(
-        &uniform_rules(&[NODE_A, NODE_B, NODE_C], 2),
+        &same_quorum_everywhere(&[NODE_A, NODE_B, NODE_C], 2),
         &[vec![NODE_A], vec![NODE_B, NODE_C]],
         &BTreeMap::from([(NODE_A, unavailable)]),
     )
@@ -343,20 +343,20 @@ fn a_third_node_is_assigned_only_the_partitions_that_another_node_cannot_serve()
 
 #[test]
 fn assignment_fails_if_one_partition_has_too_few_owners() {
-    let mut rules = uniform_rules(&[NODE_A, NODE_B], 2);
-    let tiers = [vec![NODE_A, NODE_B, NODE_C]];
-    assert!(assign_partitions(&rules, &tiers, &BTreeMap::new()).is_ok());
+    let mut partition_quorums = same_quorum_everywhere(&[NODE_A, NODE_B], 2);
+    let nodes_by_preference = [vec![NODE_A, NODE_B, NODE_C]];
+    assert!(assign_partitions(&partition_quorums, &nodes_by_preference, &BTreeMap::new()).is_ok());
     let unavailable = BTreeMap::from([(NODE_B, Partitions::from_iter([PartitionId(9)]))]);
     assert_eq!(
-        assign_partitions(&rules, &tiers, &unavailable),
+        assign_partitions(&partition_quorums, &nodes_by_preference, &unavailable),
         Err(TooFewOwners {
             available_count: 1,
             needed_count: 2
         })
     );
-    rules[77].1.owners.clear();
+    partition_quorums[77].1.owners.clear();
     assert_eq!(
-        assign_partitions(&rules, &tiers, &BTreeMap::new()),
+        assign_partitions(&partition_quorums, &nodes_by_preference, &BTreeMap::new()),
         Err(TooFewOwners {
             available_count: 0,
             needed_count: 2

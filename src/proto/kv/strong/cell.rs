@@ -228,11 +228,11 @@ pub fn promise(
     highest_purged_stamp: Option<Stamp>,
 ) -> Result<Object, Stamp> {
     let mut cell = Cell::from_object(stored_cell);
-    let purged_promise_stamp = match highest_purged_stamp {
+    let enforced_purged_stamp = match highest_purged_stamp {
         Some(stamp) if !Mutant::PurgeForgetsPromise.is_on() => Some(stamp),
         Some(_) | None => None,
     };
-    if ballot < cell.promised || Some(ballot.stamp) <= purged_promise_stamp {
+    if ballot < cell.promised || Some(ballot.stamp) <= enforced_purged_stamp {
         return Err(cell
             .promised
             .stamp

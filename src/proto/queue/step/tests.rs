@@ -164,11 +164,14 @@ fn fullest_row_fits_the_value_size_limit_and_dead_jobs_block_no_put() {
         (b'a', 1000),
         (b'a', 0),
     ] {
-        let put = QueueStep::Put(job(&vec![byte; body_len]));
+        let put_step = QueueStep::Put(job(&vec![byte; body_len]));
         let mut row = QueueRow::default();
         let mut archived_count = 0;
         for now_ms in 0..40 {
-            assert_eq!(apply_at(&mut row, now_ms, &put), Reply::Put(Tag(now_ms)));
+            assert_eq!(
+                apply_at(&mut row, now_ms, &put_step),
+                Reply::Put(Tag(now_ms))
+            );
             take_and_fail_next_job(&mut row, now_ms, &"\0".repeat(ERROR_BYTES_MAX), false);
             let fingerprints_to_evict: Vec<_> =
                 row.jobs_to_archive().iter().map(Job::fingerprint).collect();
@@ -180,7 +183,7 @@ fn fullest_row_fits_the_value_size_limit_and_dead_jobs_block_no_put() {
         assert_eq!(row.dead_jobs.len() + archived_count, 40);
         assert!(
             (40..=40 + GROUP_JOBS_MAX as u64)
-                .any(|now_ms| apply_at(&mut row, now_ms, &put) == Reply::Full)
+                .any(|now_ms| apply_at(&mut row, now_ms, &put_step) == Reply::Full)
         );
         assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX * 3 / 4);
         let dead_job_count = row.dead_jobs.len();
@@ -298,13 +301,13 @@ fn expired_take_can_be_undone_until_the_job_is_marked_dead() {
 #[test]
 fn row_fits_the_value_size_limit_and_loses_no_job_while_archiving_fails() {
     for body_len in [8 << 10, JOB_BYTES_MAX] {
-        let put = QueueStep::Put(NewJob {
+        let put_step = QueueStep::Put(NewJob {
             ttl_ms: Some(YEAR_MS),
             ..job(&vec![b'a'; body_len])
         });
         let mut row = QueueRow::default();
         let mut put_count = 0;
-        while row.apply(&put, Tag(put_count)) != Reply::Full || !row.jobs.is_empty() {
+        while row.apply(&put_step, Tag(put_count)) != Reply::Full || !row.jobs.is_empty() {
             if row
                 .jobs
                 .last()
@@ -499,9 +502,7 @@ fn group_moves_to_the_back_of_the_queue_after_each_job() {
         put(&mut row, now_ms, job(b""));
     }
     let Reply::Taken(LeasedJob {
-        job_id: job,
-        take_id,
-        ..
+        job_id, take_id, ..
     }) = apply_at(&mut row, 50, &TAKE)
     else {
         panic!("{row:?}")
@@ -510,7 +511,7 @@ fn group_moves_to_the_back_of_the_queue_after_each_job() {
         &mut row,
         60,
         &QueueStep::Report {
-            job_id: job,
+            job_id,
             take_id,
             report: Report::Done,
         },

@@ -83,12 +83,18 @@ impl DiskCheck {
         damaged_keys: &mut Vec<Vec<u8>>,
     ) -> Result<(u64, Option<Self>), IndexError> {
         match self {
-            Self::Table(check) => check.read_page().map(|(bytes_read, remaining_check)| {
-                (bytes_read, remaining_check.map(Self::Table))
-            }),
-            Self::FieldTable(check) => check.read_page().map(|(bytes_read, remaining_check)| {
-                (bytes_read, remaining_check.map(Self::FieldTable))
-            }),
+            Self::Table(check) => check
+                .verify_next_chunk()
+                .map(|(bytes_read, remaining_check)| {
+                    (bytes_read, remaining_check.map(Self::Table))
+                }),
+            Self::FieldTable(check) => {
+                check
+                    .verify_next_chunk()
+                    .map(|(bytes_read, remaining_check)| {
+                        (bytes_read, remaining_check.map(Self::FieldTable))
+                    })
+            }
             Self::Chunks(check) => {
                 check
                     .read_page(damaged_keys)

@@ -97,7 +97,7 @@ impl GarbageCollection {
         self.is_incomplete
     }
 
-    pub(crate) fn check_damage(&self) -> Result<(), IndexError> {
+    pub(crate) fn check_not_damaged(&self) -> Result<(), IndexError> {
         self.damage_error.clone().map_or(Ok(()), Err)
     }
 }

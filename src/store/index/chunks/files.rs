@@ -180,7 +180,7 @@ impl ChunkFiles {
         })?;
         let next_number = files_by_id
             .keys()
-            .map(|file| file.number.saturating_add(1))
+            .map(|file_id| file_id.number.saturating_add(1))
             .max()
             .unwrap_or(1)
             .into();

@@ -235,7 +235,11 @@ fn damaged_chunk_blocks_the_collection_of_its_own_file_only() {
     fs::write(&damaged_file, bytes).unwrap();
 
     assert!(garbage_file.exists());
-    assert!(collect_garbage(&index, AMPLE_SPACE).check_damage().is_err());
+    assert!(
+        collect_garbage(&index, AMPLE_SPACE)
+            .check_not_damaged()
+            .is_err()
+    );
     assert!(damaged_file.exists());
     assert!(!garbage_file.exists());
 }

@@ -156,10 +156,10 @@ fn a_manifest_with_any_bit_flipped_is_refused() {
         std::fs::write(keyspace_dir.join(name), original_bytes).unwrap();
         is_refused
     };
-    let current_file = std::fs::read(keyspace_dir.join("current")).unwrap();
+    let manifest_pointer_bytes = std::fs::read(keyspace_dir.join("current")).unwrap();
     let manifest_name = format!(
         "v{}",
-        u64::from_le_bytes(*current_file.first_chunk().unwrap())
+        u64::from_le_bytes(*manifest_pointer_bytes.first_chunk().unwrap())
     );
     for byte_index in 0..std::fs::read(keyspace_dir.join(&manifest_name))
         .unwrap()
@@ -170,7 +170,7 @@ fn a_manifest_with_any_bit_flipped_is_refused() {
             "{manifest_name} byte {byte_index}"
         );
     }
-    for byte_index in 0..current_file.len() {
+    for byte_index in 0..manifest_pointer_bytes.len() {
         // Bytes 8 to 23 of the file `current` are the manifest's checksum. One flipped bit there is
         // tolerated. Damage to the manifest itself would change many bits of its hash, so a one-bit
         // mismatch shows that only the stored checksum is damaged.

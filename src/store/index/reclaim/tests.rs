@@ -101,7 +101,7 @@ impl Fixture {
             .unwrap()
     }
 
-    fn rewrite_all(&self) {
+    fn rewrite_all_and_check(&self) {
         let table_ids = || {
             self.levels
                 .tables()
@@ -148,7 +148,7 @@ fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
                 assert!(fixture.levels.level_tables(6).len() > 1);
             }
         }
-        fixture.rewrite_all();
+        fixture.rewrite_all_and_check();
         let model = std::mem::take(&mut fixture.model);
         drop(fixture);
         Fixture {
@@ -188,7 +188,7 @@ fn rewrite_succeeds_when_interrupted_rewrites_left_no_level_free() {
         fixture.put_or_remove(level.into(), 0);
         fixture.flush_to_level(level);
     }
-    fixture.rewrite_all();
+    fixture.rewrite_all_and_check();
 }
 
 #[test]

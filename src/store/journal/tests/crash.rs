@@ -10,7 +10,7 @@ use crate::journal::tests::{OpenedJournal, Records, XorShift, commit, open};
 use crate::journal::{Position, SegmentSizes, log};
 use ringfort_test_deps::rounds;
 
-const SIZES: SegmentSizes = SegmentSizes {
+const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
     first_segment_bytes: 4096,
     later_segment_bytes: 8192,
 };
@@ -40,7 +40,7 @@ struct Model {
 impl Model {
     /// Recovers the journal from `disk`, and checks it against the model.
     fn check(&self, disk: &MemoryDisk) -> Result<OpenedJournal, String> {
-        let opened = open(disk, SIZES).map_err(|error| error.to_string())?;
+        let opened = open(disk, SEGMENT_SIZES).map_err(|error| error.to_string())?;
         let first_group = opened.log.superblock().checkpoint.group_number;
         if !self.checkpoints.contains(&first_group) {
             return Err(format!(
@@ -115,7 +115,7 @@ struct Simulation {
 impl Simulation {
     fn start(coverage: CrashCoverage, faults: Faults) -> Self {
         let disk = MemoryDisk::default();
-        let log = open(&disk, SIZES).unwrap().log;
+        let log = open(&disk, SEGMENT_SIZES).unwrap().log;
         disk.set_faults(faults);
         disk.start_recording();
         Self {
@@ -166,7 +166,7 @@ impl Simulation {
 
     /// Runs the step, then checks recovery from every disk state during and after it.
     fn run_and_check_step(&mut self, step: Step) -> Result<(), String> {
-        let model_after_step = self.perform(step)?;
+        let model_after_step = self.perform_step(step)?;
         // Skip the first state, which was checked at the end of the previous step.
         for disk_state in self.disk.take_history().into_iter().skip(1) {
             self.check_crashes_at(&disk_state)?;
@@ -177,7 +177,7 @@ impl Simulation {
 
     /// Runs the step. Sets `self.model` to what recovery may find after a crash during the step,
     /// and returns the model that applies once the step is complete.
-    fn perform(&mut self, step: Step) -> Result<Model, String> {
+    fn perform_step(&mut self, step: Step) -> Result<Model, String> {
         match step {
             Step::Append => {
                 let record_count = 1 + self.random.below(5);
@@ -359,7 +359,7 @@ fn open_and_expect(
     expected: &[Records],
     stage: &str,
 ) -> Result<OpenedJournal, String> {
-    let opened = open(disk, SIZES).map_err(|error| format!("{stage}: {error}"))?;
+    let opened = open(disk, SEGMENT_SIZES).map_err(|error| format!("{stage}: {error}"))?;
     let recovered_count = opened.groups.len();
     let expected_count = expected.len();
     (opened.groups == expected).then_some(opened).ok_or(format!(

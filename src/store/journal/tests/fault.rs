@@ -467,12 +467,12 @@ fn idle_mark_is_attempted_only_once_on_a_full_disk() {
         Faults::disk_full(),
     );
     assert_eq!(fixture.write(&record), Some(Ok(())));
-    let wait_for_failed_creations = |count, timeout| {
+    let wait_for_failed_creations = |min_count, timeout| {
         let deadline = time::mono() + timeout;
-        while fixture.disk.failed_creation_count() < count && time::mono() < deadline {
+        while fixture.disk.failed_creation_count() < min_count && time::mono() < deadline {
             thread::yield_now();
         }
-        fixture.disk.failed_creation_count() >= count
+        fixture.disk.failed_creation_count() >= min_count
     };
     // Two segment creations fail: one to preallocate the next segment, and one to make room for the
     // idle mark.

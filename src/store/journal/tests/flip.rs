@@ -73,8 +73,8 @@ impl TestJournal {
         journal
             .used_bytes
             .push(usize::try_from(log.position().offset).unwrap());
-        let (_, tag, number, size) = log.next_segment_to_prepare().unwrap();
-        log::prepare_segment(&disk, tag, number, size).unwrap();
+        let (_, journal_id, number, size) = log.next_segment_to_prepare().unwrap();
+        log::prepare_segment(&disk, journal_id, number, size).unwrap();
         journal.disk_state = disk.snapshot();
         assert_eq!(journal.used_bytes.len(), 4);
         journal
@@ -85,22 +85,26 @@ impl TestJournal {
     }
 
     /// Flips the bits of `mask` in one byte of a file, and returns the outcome of recovery.
-    fn flip(&self, name: &str, offset: usize, mask: u8) -> RecoveryOutcome {
+    fn flip(&self, file_name: &str, offset: usize, mask: u8) -> RecoveryOutcome {
         let disk = self.disk();
-        let mut bytes = disk.read_file(name);
+        let mut bytes = disk.read_file(file_name);
         bytes[offset] ^= mask;
-        disk.replace_file(name, bytes.clone());
+        disk.replace_file(file_name, bytes.clone());
         let outcome = self.check_recovery(&disk);
         if outcome == RecoveryOutcome::Refused {
-            assert_eq!(disk.read_file(name), bytes, "a refusal changes nothing");
+            assert_eq!(
+                disk.read_file(file_name),
+                bytes,
+                "a refusal changes nothing"
+            );
         }
         outcome
     }
 
     /// Truncates a file to `len` bytes, and returns the outcome of recovery.
-    fn truncate(&self, name: &str, len: usize) -> RecoveryOutcome {
+    fn truncate(&self, file_name: &str, len: usize) -> RecoveryOutcome {
         let disk = self.disk();
-        disk.replace_file(name, disk.read_file(name)[..len].to_vec());
+        disk.replace_file(file_name, disk.read_file(file_name)[..len].to_vec());
         self.check_recovery(&disk)
     }
 
@@ -144,12 +148,12 @@ impl TestJournal {
     }
 
     /// The end of a file's used part: 0 for the spare segment, and `usize::MAX` for the superblock.
-    fn used_bytes(&self, name: &str) -> usize {
-        let Some(number) = format::parse_segment_name(name) else {
+    fn used_bytes(&self, file_name: &str) -> usize {
+        let Some(segment_number) = format::parse_segment_name(file_name) else {
             return usize::MAX;
         };
         self.used_bytes
-            .get(usize::try_from(number).unwrap() - 1)
+            .get(usize::try_from(segment_number).unwrap() - 1)
             .copied()
             .unwrap_or(0)
     }

@@ -284,14 +284,14 @@ impl Disk for MemoryDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.change_directory(
+        self.apply_directory_change(
             from,
             DirectoryChange::Rename(from.to_owned(), to.to_owned()),
         )
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.change_directory(name, DirectoryChange::Remove(name.to_owned()))
+        self.apply_directory_change(name, DirectoryChange::Remove(name.to_owned()))
     }
 
     fn sync_dir(&self) -> io::Result<()> {
@@ -304,7 +304,7 @@ impl Disk for MemoryDisk {
 }
 
 impl MemoryDisk {
-    fn change_directory(&self, name: &str, change: DirectoryChange) -> io::Result<()> {
+    fn apply_directory_change(&self, name: &str, change: DirectoryChange) -> io::Result<()> {
         let mut state = self.lock();
         state.record_state();
         if !state.disk_state.directory.contains_key(name) {

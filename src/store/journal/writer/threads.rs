@@ -36,7 +36,7 @@ const BUSY_BYTES_PER_MS: u64 = 4096;
 
 /// Starts both threads, and returns the writer thread's handle.
 pub(super) fn spawn<D: Disk>(
-    name: &str,
+    thread_name: &str,
     log: Log<D>,
     shared: &Arc<Shared<D::File>>,
     listener: impl CommitListener,
@@ -45,7 +45,7 @@ pub(super) fn spawn<D: Disk>(
     let (segment_requests, receiver) = mpsc::sync_channel(1);
     let segment_thread_shared = Arc::clone(shared);
     thread::Builder::new()
-        .name(format!("{name}-segments"))
+        .name(format!("{thread_name}-segments"))
         .spawn(move || prepare_segments::<D>(&receiver, &segment_thread_shared))?;
 
     let writer = Writer {
@@ -62,7 +62,7 @@ pub(super) fn spawn<D: Disk>(
         last_sequence: 0,
     };
     thread::Builder::new()
-        .name(name.to_owned())
+        .name(thread_name.to_owned())
         .spawn(move || writer.run(on_poison))
 }
 
@@ -108,8 +108,8 @@ fn prepare_segments<D: Disk>(
     requests: &mpsc::Receiver<SegmentRequest<D>>,
     shared: &Shared<D::File>,
 ) {
-    while let Ok(((disk, tag, number, size), fill_method)) = requests.recv() {
-        let prepared = log::prepare_segment_with(&*disk, tag, number, size, fill_method)
+    while let Ok(((disk, journal_id, number, size), fill_method)) = requests.recv() {
+        let prepared = log::prepare_segment_with(&*disk, journal_id, number, size, fill_method)
             // Only log the error. The writer creates the segment itself when it needs it, and
             // reports a second failure to its clients.
             .inspect_err(|error| tracing::warn!(%error, segment = number, "the next journal segment is not prepared"))

@@ -97,11 +97,11 @@ impl RowCheck<'_> {
 
     /// Passes the suspect keys to the indexer. Returns whether the indexer must be woken.
     pub fn finish(self) -> bool {
-        let has_work = self.has_read_error || !self.suspect_keys.is_empty();
+        let must_wake_indexer = self.has_read_error || !self.suspect_keys.is_empty();
         self.field_indexes
             .keys_to_recheck
             .lock()
             .extend(self.suspect_keys);
-        has_work
+        must_wake_indexer
     }
 }

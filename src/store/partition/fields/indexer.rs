@@ -30,7 +30,7 @@ use crate::index::fjall::{FjallIndex, from_io};
 use crate::index::{Index, IndexChange, IndexError};
 use crate::partition::scan::end_of_bucket;
 
-const VERSION: u8 = 1;
+const PROGRESS_FORMAT_VERSION: u8 = 1;
 /// The key under which the tree stores the list of indexes and their build progress.
 const BUILD_PROGRESS_KEY: [u8; 8] = [0; 8];
 /// A build or sweep step ends when it reaches this many objects or rows. This bounds how long
@@ -65,7 +65,7 @@ pub(crate) struct Indexer {
 
 fn read_build_progress(tree: &FjallIndex) -> Option<BuildProgress> {
     codec::decode_checked(
-        VERSION,
+        PROGRESS_FORMAT_VERSION,
         &BUILD_PROGRESS_KEY,
         &tree.get(&BUILD_PROGRESS_KEY).ok()??,
     )
@@ -189,7 +189,7 @@ impl Indexer {
 
     fn write_build_progress(&mut self) -> Result<(), IndexError> {
         let encoded_progress = codec::encode_checked(
-            VERSION,
+            PROGRESS_FORMAT_VERSION,
             &BUILD_PROGRESS_KEY,
             &*self.shared.build_progress.lock(),
         );
@@ -246,7 +246,7 @@ impl Indexer {
         let [old_object, new_object] =
             [old_bytes.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
 
-        let mut bytes = 0;
+        let mut row_bytes = 0;
         for (index_id, index) in indexes {
             let [old_positions, new_positions] =
                 [&old_object, &new_object].map(|object| match object {
@@ -265,11 +265,11 @@ impl Indexer {
             for (position, value) in removed_rows
                 .chain(added_positions.map(|position| (position, Some([key.partition().0]))))
             {
-                bytes += position.len() + ROW_OVERHEAD_BYTES;
+                row_bytes += position.len() + ROW_OVERHEAD_BYTES;
                 rows.insert(row_key(*index_id, position), value);
             }
         }
-        bytes
+        row_bytes
     }
 
     /// The version of the tree's manifest (its list of tables). [`Self::open`] uses it to detect an

@@ -285,15 +285,15 @@ impl<I: Index> Shared<I> {
         })?;
         let bytes_read = page.bytes_read;
 
-        let newly_damaged: Vec<_> = page
+        let newly_damaged_keys: Vec<_> = page
             .damaged_keys
             .iter()
             .filter(|key| !self.lost_key_ranges.contains(key))
             .cloned()
             .collect();
-        if !newly_damaged.is_empty() {
+        if !newly_damaged_keys.is_empty() {
             // Leave the cursor where it is, so that the next call reads the repaired page again.
-            self.repair_objects(disk, &newly_damaged)?;
+            self.repair_objects(disk, &newly_damaged_keys)?;
             return Ok((ScrubOutcome::Unfinished, bytes_read));
         }
 

@@ -234,15 +234,21 @@ impl Fixture {
             .scan_partition_raw(PARTITION, &mut visit)
             .unwrap();
 
-        let due_rows_by_lane = DueSection::ALL.map(|lane| {
+        let due_rows_by_section = DueSection::ALL.map(|section| {
             self.store
-                .due_rows(&DueRow::start_of_second(PARTITION, lane, 0), u64::MAX, 999)
+                .due_rows(
+                    &DueRow::start_of_second(PARTITION, section, 0),
+                    u64::MAX,
+                    999,
+                )
                 .unwrap()
         });
-        self.store.summaries().read(PARTITION, |maintained| {
-            maintained.agrees_with(&scanned_summary, |_| true)
-                && due_rows_by_lane.iter().flatten().eq(&expected_due_rows)
-        })
+        self.store
+            .summaries()
+            .read(PARTITION, |maintained_summary| {
+                maintained_summary.agrees_with(&scanned_summary, |_| true)
+                    && due_rows_by_section.iter().flatten().eq(&expected_due_rows)
+            })
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use super::{SampleRow, is_missing, is_number};
+use super::{SampleRow, is_missing, is_number_or_date};
 use crate::import::text::content_error;
 
 const YEAR_RANGE: std::ops::RangeInclusive<i64> = 1900..=2100;
@@ -21,7 +21,7 @@ const HEX_ID_BYTES_MIN: usize = 8;
 pub(super) fn has_consecutive_numbers(row: &SampleRow) -> bool {
     let fields = (0..row.width())
         .map(|index| row.field(index))
-        .filter(|field| is_number(field));
+        .filter(|field| is_number_or_date(field));
     let Some(numbers) = fields
         .map(|field| field.parse().ok())
         .collect::<Option<Vec<i64>>>()
@@ -90,21 +90,21 @@ pub(super) fn check_header_is_not_data(sample_rows: &[SampleRow]) -> io::Result<
     }
 
     let name_resembles_values = |column: &usize| {
-        let name = header.field(*column);
+        let column_name = header.field(*column);
         let values: Vec<&str> = rows
             .iter()
             .map(|row| row.field(*column))
             .filter(|value| !is_missing(value))
             .collect();
-        let Some(name_pattern) = value_pattern(name) else {
-            return values.iter().filter(|value| **value == name).count() >= RECURRENCES_MIN;
+        let Some(name_pattern) = value_pattern(column_name) else {
+            return values.iter().filter(|value| **value == column_name).count() >= RECURRENCES_MIN;
         };
         let matching_count = values
             .iter()
             .filter(|value| value_pattern(value).as_ref() == Some(&name_pattern))
             .count();
         if rows.is_empty() {
-            is_number(name)
+            is_number_or_date(column_name)
         } else {
             matching_count * 2 > values.len()
         }

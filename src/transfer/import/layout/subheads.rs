@@ -3,7 +3,7 @@
 
 use std::io;
 
-use super::{SampleRow, is_missing, is_number};
+use super::{SampleRow, is_missing, is_number_or_date};
 use crate::import::text::content_error;
 
 /// How many rows below the header are checked for subheadings.
@@ -22,7 +22,7 @@ pub struct Subheadings {
 }
 
 fn is_text(field: &str) -> bool {
-    !is_missing(field) && !is_number(field)
+    !is_missing(field) && !is_number_or_date(field)
 }
 
 impl Subheadings {
@@ -38,7 +38,9 @@ impl Subheadings {
         let (top_rows, data_rows) = rows_below
             .split_at(SUBHEADING_ROWS_MAX.min(rows_below.len().saturating_sub(DATA_ROWS_MIN)));
         let is_numeric_column = |column: &usize| {
-            data_rows.iter().any(|row| is_number(row.field(*column)))
+            data_rows
+                .iter()
+                .any(|row| is_number_or_date(row.field(*column)))
                 && !data_rows.iter().any(|row| is_text(row.field(*column)))
         };
         let numeric_columns: Vec<_> = (0..header.width()).filter(is_numeric_column).collect();
@@ -53,7 +55,7 @@ impl Subheadings {
             count_text_fields(row) * 2 > numeric_columns.len()
                 && !numeric_columns
                     .iter()
-                    .any(|column| is_number(row.field(*column)))
+                    .any(|column| is_number_or_date(row.field(*column)))
         };
         let Some((first_subheading_index, first_subheading)) = top_rows
             .iter()

@@ -170,10 +170,10 @@ fn a_possible_footer_row_is_rejected_until_skip_footer_is_given() {
             "{rows:?}"
         );
 
-        for (skip_footer, stored_count) in [(0, 3), (1, 2), (9, 0)] {
+        for (footer_row_count, stored_count) in [(0, 3), (1, 2), (9, 0)] {
             let table_options = TableOptions {
                 column_names: None,
-                footer_row_count: Some(skip_footer),
+                footer_row_count: Some(footer_row_count),
             };
             let rows = read(
                 file.as_bytes(),

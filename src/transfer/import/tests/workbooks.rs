@@ -21,13 +21,13 @@ fn build_zip(parts: &[(&str, &str)]) -> Vec<u8> {
 
 /// Builds a workbook with one sheet. The sheet is the last part (file) of the zip archive.
 fn build_workbook(rows: &str, extra_parts: &[(&str, &str)]) -> Vec<u8> {
-    let link = |kind: &str, target: &str| {
+    let relationship_xml = |kind: &str, target: &str| {
         format!(
             r#"<Relationships><Relationship Id="r" Type="/relationships/{kind}" Target="{target}"/></Relationships>"#
         )
     };
-    let root_links = link("officeDocument", "xl/workbook.xml");
-    let links = link("worksheet", "sheet.xml");
+    let root_links = relationship_xml("officeDocument", "xl/workbook.xml");
+    let links = relationship_xml("worksheet", "sheet.xml");
     let sheet = format!("<worksheet><sheetData>{rows}</sheetData></worksheet>");
     let parts = [
         ("_rels/.rels", root_links.as_str()),
@@ -41,7 +41,7 @@ fn build_workbook(rows: &str, extra_parts: &[(&str, &str)]) -> Vec<u8> {
     build_zip(&[extra_parts, &parts].concat())
 }
 
-fn link(id: &str, kind: &str, target: &str) -> String {
+fn relationship_xml(id: &str, kind: &str, target: &str) -> String {
     format!(r#"<Relationship Id="{id}" Type="/relationships/{kind}" Target="{target}"/>"#)
 }
 
@@ -55,7 +55,7 @@ fn workbook_with_links(
 ) -> Vec<u8> {
     let root_links = format!(
         "<Relationships>{}</Relationships>",
-        link("r", "officeDocument", &format!("xl/{main_part_name}"))
+        relationship_xml("r", "officeDocument", &format!("xl/{main_part_name}"))
     );
     let parts = [
         ("_rels/.rels", root_links.as_str()),
@@ -129,7 +129,7 @@ fn line_numbers_are_the_row_numbers_of_the_sheet() {
 fn other_archives_and_damaged_workbooks_are_refused_with_advice() {
     let intact_workbook = build_workbook(&format!("<row>{}</row>", text_cell("id")), &[]);
     let rows_out_of_order = r#"<row r="2"><c><v>1</v></c></row><row r="1"><c><v>1</v></c></row>"#;
-    let files = [
+    let cases = [
         (build_zip(&[("a.csv", "id\n1\n")]), "`unzip`"),
         (
             build_zip(&[("mimetype", "x"), ("content.xml", "x")]),
@@ -146,7 +146,7 @@ fn other_archives_and_damaged_workbooks_are_refused_with_advice() {
         ),
         (build_workbook("", &[]), "no visible sheet with data"),
     ];
-    for (file, expected_advice) in files {
+    for (file, expected_advice) in cases {
         let error = read_rows(&file).unwrap_err();
         assert!(error.contains(expected_advice), "{error}");
         assert!(error.ends_with("nothing was stored"), "{error}");
@@ -168,7 +168,7 @@ fn a_workbook_that_expands_beyond_the_limits_is_refused() {
         .collect();
     let large_strings_archive =
         build_zip(&[("xl/workbook.xml", &padding), ("xl/sharedStrings.xml", "x")]);
-    let files = [
+    let cases = [
         (
             with_declared_size(small_workbook.clone(), 65 << 20),
             "expands to more than 64 MiB and more than 250 times its size",
@@ -194,7 +194,7 @@ fn a_workbook_that_expands_beyond_the_limits_is_refused() {
             "too many styles",
         ),
     ];
-    for (file, message) in files {
+    for (file, message) in cases {
         let error = read_rows(&file).unwrap_err();
         assert!(error.contains(message), "{message}: {error}");
     }
@@ -203,7 +203,7 @@ fn a_workbook_that_expands_beyond_the_limits_is_refused() {
 #[test]
 fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
     let sheet = r#"<sheet name="s" r:id="a"/>"#;
-    let sheet_link = |target: &str| link("a", "worksheet", target);
+    let sheet_link = |target: &str| relationship_xml("a", "worksheet", target);
     let workbook_with_sheet = |xml: &str| {
         workbook_with_links(
             "main",
@@ -215,7 +215,7 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
     let text_run = format!("<r><t>{}</t></r>", "x".repeat(1 << 20));
     let shared_strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(3 << 20));
     let long_names: Vec<String> = (0..150).map(|number| format!("{number:060000}")).collect();
-    let files = [
+    let cases = [
         (
             workbook_with_links(
                 "workbook.xml",
@@ -250,7 +250,7 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
             workbook_with_links(
                 "main",
                 sheet,
-                &link("a", "chartsheet", "c"),
+                &relationship_xml("a", "chartsheet", "c"),
                 &[("xl/c", &"<a>".repeat(100))],
             ),
             "nested too deeply",
@@ -296,7 +296,7 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
             "no list of parts ends within 8 MiB",
         ),
     ];
-    for (file, message) in files {
+    for (file, message) in cases {
         let error = read_rows(&file).unwrap_err();
         assert!(error.contains(message), "{message}: {error:.300}");
     }
@@ -319,7 +319,8 @@ fn a_cover_sheet_is_not_mistaken_for_the_data_sheet() {
     let table = sheet(&[&["id", "site"], &["a", "north"]]);
     let with_first_sheet = |first_sheet: &str| {
         let sheets = r#"<sheet name="Front" r:id="a"/><sheet name="Data" r:id="b"/>"#;
-        let links = link("a", "worksheet", "a.xml") + &link("b", "worksheet", "b.xml");
+        let links = relationship_xml("a", "worksheet", "a.xml")
+            + &relationship_xml("b", "worksheet", "b.xml");
         workbook_with_links(
             "workbook.xml",
             sheets,
@@ -398,7 +399,7 @@ fn placeholder_zeros_are_refused_and_calculated_zeros_are_accepted() {
         read_rows(&workbook_with_links(
             "workbook.xml",
             &sheets,
-            &link("a", "worksheet", "a.xml"),
+            &relationship_xml("a", "worksheet", "a.xml"),
             &[("xl/a.xml", &sheet)],
         ))
     };

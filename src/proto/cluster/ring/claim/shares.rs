@@ -100,22 +100,24 @@ impl Shares {
         let mut seats_by_node = vec![0; self.nodes.len()];
 
         for seats_left in (1..=list_len * PARTITIONS).rev() {
-            let seats_owed = |zone: usize| {
+            let seats_below_minimum = |zone: usize| {
                 let (min, _) = zone_bounds.get(zone).copied().unwrap_or_default();
                 (min * PARTITIONS)
                     .saturating_sub(seats_by_zone.get(zone).copied().unwrap_or_default())
             };
-            // `seats_owed` is the number of seats that a zone lacks to reach its minimum. Once the
-            // minimums need all remaining seats, only zones below their minimum get seats.
-            let are_all_seats_owed =
-                (0..seats_by_zone.len()).map(seats_owed).sum::<usize>() >= seats_left;
+            // `seats_below_minimum` is what a zone lacks to reach its minimum. Once the minimums
+            // need all remaining seats, only zones below their minimum get seats.
+            let are_all_seats_reserved = (0..seats_by_zone.len())
+                .map(seats_below_minimum)
+                .sum::<usize>()
+                >= seats_left;
             let may_take_seat = |node: usize, zone: usize| {
-                let (_, limit) = zone_bounds.get(zone).copied().unwrap_or_default();
+                let (_, zone_owners_max) = zone_bounds.get(zone).copied().unwrap_or_default();
                 seats_by_zone
                     .get(zone)
-                    .is_some_and(|count| *count < limit * PARTITIONS)
+                    .is_some_and(|count| *count < zone_owners_max * PARTITIONS)
                     && seats_by_node.get(node) < node_limits.get(node)
-                    && (!are_all_seats_owed || seats_owed(zone) > 0)
+                    && (!are_all_seats_reserved || seats_below_minimum(zone) > 0)
             };
 
             let candidates = self.nodes.iter().zip(&seats_by_node).enumerate();

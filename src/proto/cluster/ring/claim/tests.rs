@@ -40,23 +40,23 @@ fn claim_from_previous(nodes: &Nodes, before: &OwnerLists) -> OwnerLists {
     claim(nodes, &before.iter().map(Vec::as_slice).collect::<Vec<_>>())
 }
 
-/// Returns, for each node, the number of lists in which the node is among the first `len` owners.
-fn partition_counts(lists: &OwnerLists, len: usize) -> BTreeMap<NodeId, usize> {
+/// Returns, for each node, the number of lists that have it among their first `prefix_len` owners.
+fn partition_counts(lists: &OwnerLists, prefix_len: usize) -> BTreeMap<NodeId, usize> {
     let mut partition_counts = BTreeMap::new();
-    for node in lists.iter().flat_map(|list| list.iter().take(len)) {
+    for node in lists.iter().flat_map(|list| list.iter().take(prefix_len)) {
         *partition_counts.entry(*node).or_default() += 1;
     }
     partition_counts
 }
 
-/// Counts the moves. A move is a node that is among the first `len` owners of a list in `after`,
-/// but not in `before`.
-fn count_moves(before: &OwnerLists, after: &OwnerLists, len: usize) -> usize {
+/// Counts the moves. A move is a node that is among the first `prefix_len` owners of a list in
+/// `after`, but not in `before`.
+fn count_moves(before: &OwnerLists, after: &OwnerLists, prefix_len: usize) -> usize {
     let count_new_owners = |(before, after): (&Vec<NodeId>, &Vec<NodeId>)| {
-        let old_owners: BTreeSet<_> = before.iter().take(len).collect();
+        let old_owners: BTreeSet<_> = before.iter().take(prefix_len).collect();
         after
             .iter()
-            .take(len)
+            .take(prefix_len)
             .filter(|node| !old_owners.contains(node))
             .count()
     };

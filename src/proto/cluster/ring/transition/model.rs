@@ -86,6 +86,7 @@ struct Request {
 struct World {
     control_log: Vec<ControlState>,
     nodes: BTreeMap<NodeId, Node>,
+    /// The nodes that were removed permanently.
     gone_nodes: BTreeSet<NodeId>,
     writes: Vec<Request>,
     acked_writes: BTreeSet<usize>,
@@ -385,9 +386,9 @@ impl World {
                 .quorum_rule(*replication)
                 .owners
         });
-        let is_loss_accepted = is_refilling
+        let has_merged_all_owners = is_refilling
             && all_owners.all(|other| *other == node || merged_sources.contains(other));
-        if is_loss_accepted || source_set.is_satisfied_by(&merged_sources) {
+        if has_merged_all_owners || source_set.is_satisfied_by(&merged_sources) {
             let node = self.nodes.get_mut(&node).unwrap();
             if is_refilling {
                 node.is_refilling = false;

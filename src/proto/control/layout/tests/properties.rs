@@ -18,7 +18,7 @@ struct Simulation {
 
 impl Simulation {
     fn apply(&mut self, command: Command) {
-        let before = self.state.clone();
+        let state_before = self.state.clone();
         let applied = self.state.apply(command.clone());
         assert_eq!(self.replica.apply(command.clone()), applied);
         match applied {
@@ -26,11 +26,11 @@ impl Simulation {
                 assert!(self.issued_ids.insert(node), "{node} is given twice")
             }
             Ok(Applied::Unchanged | Applied::AlreadyAdmitted(_)) | Err(_) => {
-                assert!(self.state == before, "{command:?}");
+                assert!(self.state == state_before, "{command:?}");
             }
             Ok(_) => {}
         }
-        assert!(self.state.layout.version >= before.layout.version);
+        assert!(self.state.layout.version >= state_before.layout.version);
         self.check_invariants();
     }
 

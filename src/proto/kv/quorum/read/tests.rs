@@ -14,11 +14,11 @@ use ringfort_base::id::NodeId;
 
 const DEADLINE_MS: u64 = 2_000;
 
-fn start_read(read_rule: Quorum, settle_rules: Vec<Quorum>) -> Read {
+fn start_read(read_rule: Quorum, write_back_rules: Vec<Quorum>) -> Read {
     Read::new(
         Kind::Siblings,
         read_rule,
-        settle_rules,
+        write_back_rules,
         Fanout::All,
         0,
         DEADLINE_MS,
@@ -67,7 +67,7 @@ fn digest_input(object: &Arc<Object>) -> Input {
     Input::Digest(Some(object.context.clone()))
 }
 
-fn write_back(owner: u64, object: &Arc<Object>) -> ReadEffect {
+fn write_back_effect(owner: u64, object: &Arc<Object>) -> ReadEffect {
     ReadEffect::WriteBack {
         to: NodeId(owner),
         object: Arc::clone(object),
@@ -94,7 +94,7 @@ fn a_read_requests_one_object_and_two_digests_and_answers_when_a_quorum_agrees()
     assert_eq!(drain_effects(&mut read), [found_answer(&object)]);
     // An outdated owner is repaired after the answer.
     read.handle(NodeId(2), Input::Digest(None), 3);
-    assert_eq!(drain_effects(&mut read), [write_back(2, &object)]);
+    assert_eq!(drain_effects(&mut read), [write_back_effect(2, &object)]);
     assert!(read.is_done());
 }
 
@@ -125,7 +125,7 @@ fn a_value_that_only_one_owner_has_is_written_back_before_it_is_returned() {
 
     assert_eq!(
         drain_effects(&mut read),
-        [write_back(1, &object), write_back(3, &object)]
+        [write_back_effect(1, &object), write_back_effect(3, &object)]
     );
     read.handle(NodeId(1), Input::WriteBackStored { round: 1 }, 3);
     assert_eq!(drain_effects(&mut read), [found_answer(&object)]);
@@ -223,7 +223,7 @@ fn a_read_fails_if_too_few_owners_answer_or_the_write_back_times_out() {
     read.handle(NodeId(3), Input::Refused, 1);
     read.handle(NodeId(1), object_input(&object), 1);
     read.handle(NodeId(2), Input::Digest(None), 1);
-    assert_eq!(drain_effects(&mut read), [write_back(2, &object)]);
+    assert_eq!(drain_effects(&mut read), [write_back_effect(2, &object)]);
     read.handle_timeout(DEADLINE_MS);
     assert_eq!(
         drain_effects(&mut read),

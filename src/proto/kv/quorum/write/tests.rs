@@ -319,7 +319,7 @@ proptest! {
     ) {
         let rules = vec![quorum_rule(1..=owner_count, usize::try_from(owner_count / 2 + 1).unwrap()), quorum_rule(1 + new_owner_offset..=owner_count + new_owner_offset, usize::try_from(owner_count / 2 + 1).unwrap())];
         let mut write = start_write(rules.clone(), None);
-        let mut holders = Vec::new();
+        let mut acked_owners = Vec::new();
         let mut answer_count = 0;
         let mut now_ms = 0;
         for (sender, input_kind, is_delayed) in inputs {
@@ -328,7 +328,7 @@ proptest! {
             match input_kind {
                 0 | 1 => {
                     write.handle(sender, ACK, now_ms);
-                    holders.push(sender);
+                    acked_owners.push(sender);
                 }
                 2 => write.handle(sender, Input::Refused, now_ms),
                 _ => write.handle_timeout(now_ms),
@@ -337,7 +337,7 @@ proptest! {
                 if let WriteEffect::Answer(answer) = effect {
                     answer_count += 1;
                     if let Answer::Ok { acked_by } = answer {
-                        assert!(acked_by.iter().all(|owner| holders.contains(owner)));
+                        assert!(acked_by.iter().all(|owner| acked_owners.contains(owner)));
                         for rule in &rules {
                             let ack_count = rule.owners.iter().filter(|owner| acked_by.contains(owner)).count();
                             assert!(ack_count >= rule.needed_count);
