@@ -11,11 +11,6 @@ use ringfort_proto::diagnostics::search::{Level, LineKey, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::typed_time::{ACCEPTED_FORMS_WITH_RELATIVE, Period};
 
-/// The query parameters that select log lines. [`parse_filter`] also reads `limit`.
-pub const SEARCH_PARAMETERS: [&str; 9] = [
-    "node", "level", "target", "text", "regex", "since", "until", "after", "before",
-];
-
 /// Parses the filter. An empty parameter counts as absent. If a parameter is invalid, the error
 /// names it.
 pub fn parse_filter(node: &Node, query: &Query) -> Result<LogQuery, Problem> {
