@@ -506,9 +506,24 @@ impl Backups {
     }
 
     async fn restorable_span_of(&self, bases: &[Base]) -> Result<Option<(u64, u64)>, NodeError> {
-        let Some((newest_base, newest_chain)) = self.first_chain(bases.iter()).await? else {
+        // The active chain is the newest, although a clock that was ahead may have given other
+        // bases later names.
+        let state = self.control.state();
+        let active_chain_of = |base: &Base| {
+            let (_, chain, tip) = state
+                .sections
+                .backup_chains
+                .active(base.place().destination())?;
+            (tip.base_name == base.file.name).then_some((chain, tip))
+        };
+        let active_base = bases.iter().find(|base| active_chain_of(base).is_some());
+        let Some((newest_base, newest_chain)) = self
+            .first_chain(active_base.into_iter().chain(bases))
+            .await?
+        else {
             return Ok(None);
         };
+
         let older_bases = bases
             .iter()
             .rev()
@@ -521,17 +536,11 @@ impl Backups {
         // No increment is written while no data changes. So the last file of an active chain covers
         // all times up to the chain's `current_at_ms`.
         let last_ms = newest_chain.intact_until(u64::MAX);
-        let state = self.control.state();
-        let mut active_chains = state.sections.backup_chains.by_id.values();
-        let idle_chain = active_chains.find(|chain| {
-            chain.tip.as_ref().is_some_and(|tip| {
-                tip.base_name == newest_base.file.name && tip.newest_ms == last_ms
-            })
-        });
-        Ok(Some((
-            from_ms,
-            idle_chain.map_or(last_ms, |chain| chain.current_at_ms),
-        )))
+        let until_ms = match active_chain_of(newest_base) {
+            Some((chain, tip)) if tip.newest_ms == last_ms => chain.current_at_ms,
+            Some(_) | None => last_ms,
+        };
+        Ok(Some((from_ms, until_ms)))
     }
 
     /// Finds the newest moment at or before `at_ms`. Rather than restore older data than the caller

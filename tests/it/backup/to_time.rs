@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use ringfort::base::time::WallTime;
+use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::Client;
 use ringfort::runtime::drill::DRILL_FILE_VAR;
 use serde_json::{Value, json};
@@ -448,7 +448,7 @@ async fn a_lost_site_gets_its_newest_content_although_its_clock_was_once_ahead()
         (DRILL_FILE_VAR, drill.to_str().unwrap()),
     ];
     let start = async |name: &str, ahead_s: u64| {
-        std::fs::write(&drill, format!("clock={ahead_s}")).unwrap();
+        std::fs::write(&drill, format!("age={ahead_s}")).unwrap();
         Node::start_with(&dir.path().join(name), &[], &environment).await
     };
 
@@ -462,6 +462,12 @@ async fn a_lost_site_gets_its_newest_content_although_its_clock_was_once_ahead()
             (created_s + 2..created_s + 600).contains(&current_s)
         })
         .await;
+
+        let [_, last_time] = periods(&owner).await.pop().unwrap();
+        assert!(
+            last_time < time::rfc3339((created_s + 600) * 1000),
+            "{last_time}"
+        );
     }
 
     let successor = start("successor", 7200).await;
