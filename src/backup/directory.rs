@@ -410,7 +410,7 @@ impl BaseWriter for Backups {
         DUE_CHECK_INTERVAL
     }
 
-    async fn backup_needed(&self) {
+    async fn wait_until_backup_needed(&self) {
         self.coverage.backup_needed.notified().await;
     }
 

@@ -580,6 +580,15 @@ impl Restore {
             .collect())
     }
 
+    /// Clients can write to a bucket that could not be closed, and their values must stay.
+    fn existing_value_policy(&self) -> ExistingValuePolicy {
+        if self.lock.has_closed_buckets() {
+            ExistingValuePolicy::Replace
+        } else {
+            ExistingValuePolicy::Keep
+        }
+    }
+
     /// Stores the buckets in groups, called stages. Opens each stage's buckets to clients as soon
     /// as that stage is complete. Does blocking I/O.
     fn store_and_open(
@@ -606,17 +615,12 @@ impl Restore {
             .iter()
             .map(|it| it.saved.lines.end.line_count - it.saved.lines.start.line_count)
             .sum();
-        let existing_row_policy = if lock.has_closed_buckets() {
-            ExistingValuePolicy::Replace
-        } else {
-            ExistingValuePolicy::Keep
-        };
         let client_tx = progress_tx.clone();
         let mut import_writer = targets.first().map(|first_target| {
             ImportWriter::new(
                 backups.kv.clone(),
                 first_target.bucket.clone(),
-                existing_row_policy,
+                self.existing_value_policy(),
                 ImportReport::default(),
                 ProgressReporter::new(progress_tx, row_count),
             )
