@@ -182,8 +182,8 @@ fn transport(
     copy: &Path,
     node: u64,
     PeerCredentials {
-        authority,
-        certificate,
+        ca_certificates,
+        certificate_chain,
         key,
     }: PeerCredentials,
     address: &str,
@@ -192,8 +192,8 @@ fn transport(
     let identity = PeerIdentity {
         cluster,
         node: NodeId(node),
-        authority_pem: authority,
-        certificate_pem: certificate,
+        authority_pem: ca_certificates,
+        certificate_pem: certificate_chain,
         key_pem: key,
     };
     Peers::start(
@@ -285,8 +285,8 @@ async fn a_member_that_was_away_accepts_a_newer_one_while_all_that_it_knows_are_
     )
     .unwrap();
     forged
-        .certificate
-        .truncate(forged.certificate.rfind("-----BEGIN").unwrap());
+        .certificate_chain
+        .truncate(forged.certificate_chain.rfind("-----BEGIN").unwrap());
     assert!(
         site.refusal(2, &transport(&fourth, 6, forged, "127.0.0.1:0"))
             .await
@@ -414,7 +414,7 @@ async fn the_authority_is_replaced_under_load_with_a_kill_in_each_step() {
                     &copy,
                     3,
                     PeerCredentials {
-                        authority: old + &new,
+                        ca_certificates: old + &new,
                         ..files
                     },
                     "127.0.0.1:0",

@@ -151,8 +151,8 @@ impl Evil {
         let dir = data.join("identity");
         let who = identity::read(&dir).unwrap().unwrap();
         let files = identity::peer::read(&dir, &who).unwrap();
-        let authority = files.authority;
-        let certificate = files.certificate;
+        let authority = files.ca_certificates;
+        let certificate = files.certificate_chain;
         let key = files.key;
         let proof = PeerIdentity {
             cluster: who.cluster,
