@@ -379,8 +379,8 @@ async fn put_job(
         device: caller
             .share
             .as_ref()
-            .filter(|share| share.is_single_client())
-            .map(|share| Tag(share.owner_id().get())),
+            .filter(|quota| quota.is_single_client())
+            .map(|quota| Tag(quota.owner_id().get())),
     };
 
     check_access(
@@ -408,7 +408,8 @@ async fn put_job(
             .await?;
     }
 
-    // `JobRun` is present if the deployed app sends this request while running another job.
+    // The app that is deployed in the cluster can send this request while it runs another job.
+    // `JobRun` then holds the state of that job's attempt.
     let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
     let response = node
         .queues

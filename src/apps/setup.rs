@@ -234,8 +234,8 @@ impl<'p> SetupPlan<'p> {
     }
 
     fn add_reused_bucket_notes(&mut self, original_state: &State) {
-        for (name, class) in &self.package.manifest.classes {
-            let bucket = &class.bucket;
+        for (name, object_class) in &self.package.manifest.classes {
+            let bucket = &object_class.bucket;
             if original_state
                 .buckets
                 .get(bucket)

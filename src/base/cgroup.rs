@@ -158,7 +158,8 @@ fn parse_cgroups(membership: &str, mounts: &str, controller: &str) -> Vec<PathBu
 pub struct ProcessorLimit {
     /// The quota as a percentage of one processor.
     pub percent: u64,
-    /// The total time for which the cgroup was throttled, counted in whole quota periods.
+    /// An upper bound on the time spent throttled: the number of throttled periods times the
+    /// period's length.
     pub throttled_ms: u64,
 }
 

@@ -39,7 +39,7 @@ const CRASH_BUFFER_EVENT_BYTES: u64 = 16 * 1024;
 pub const CRASH_BUFFER_FD_VAR: &str = "RINGFORT_DECK";
 
 /// The number of operation kinds, such as get and put, that have their own counters.
-pub const OPERATION_KINDS: usize = 8;
+pub const OPERATION_KIND_COUNT: usize = 8;
 /// The number of 64-bit words in the shared page.
 const WORD_COUNT: usize = 512;
 /// Identifies the layout of the buffer as version 1.
@@ -259,7 +259,7 @@ impl CrashBuffer {
             .unwrap_or_default();
         let work_in_progress = kind_names
             .into_iter()
-            .take(OPERATION_KINDS)
+            .take(OPERATION_KIND_COUNT)
             .enumerate()
             .map(|(kind, what)| WorkInProgress {
                 what,
@@ -341,7 +341,7 @@ pub fn attach_inherited_buffer() {
         && let Some(magic) = words.first()
         && magic.load(Ordering::Relaxed) == MAGIC
     {
-        let _already_attached = WORKER_BUFFER.set(WorkerBuffer { file, words });
+        let _set_result = WORKER_BUFFER.set(WorkerBuffer { file, words });
     }
 }
 
@@ -419,9 +419,9 @@ pub fn record_runtime_heartbeat() {
     add_to_word(word::RUNTIME_HEARTBEATS, 1);
 }
 
-/// Counts a task poll as a runtime heartbeat, but only once the periodic heartbeat task has called
-/// [`record_runtime_heartbeat`]. Without that condition, a poll could arm the supervisor's watchdog
-/// too early. The watchdog would then kill the process for being idle.
+/// Counts a task poll as a runtime heartbeat. The first heartbeat arms the supervisor's watchdog,
+/// so polls are ignored until the periodic heartbeat task has called [`record_runtime_heartbeat`].
+/// Otherwise the watchdog could kill a process that is merely idle.
 pub(crate) fn record_task_poll() {
     if WORKER_BUFFER
         .get()
@@ -513,7 +513,7 @@ pub struct OperationGuard(usize);
 
 #[must_use]
 pub fn begin_operation(kind_index: usize) -> OperationGuard {
-    let kind_index = kind_index.min(OPERATION_KINDS - 1);
+    let kind_index = kind_index.min(OPERATION_KIND_COUNT - 1);
     add_to_word(word::RUNNING_COUNTS + kind_index, 1);
     OperationGuard(kind_index)
 }

@@ -1,5 +1,6 @@
 //! `ringfort file` uploads, downloads, lists and deletes the files in a bucket of kind `file`.
 
+// Detects that a file is overwritten during its upload.
 mod checked;
 mod download;
 

@@ -211,8 +211,8 @@ impl Membership {
         let release = release::own().to_owned();
         let url = self.addresses.display_url().or_else(|| member.url.clone());
 
-        // Never announce an all-digit name, which release 0.5.0 may have taken from the host name.
-        // The control state would refuse the whole announcement.
+        // Version 0.5.0 could derive an all-digit node name from the host name. Omit such a name,
+        // or the control state would refuse the whole announcement.
         let is_name_numeric = identity.name.bytes().all(|byte| byte.is_ascii_digit());
         let name =
             (member.name != identity.name && !is_name_numeric).then(|| identity.name.clone());
@@ -234,10 +234,10 @@ impl Membership {
             changes.push(ClusterChange::SetZoneOrWeight { node, zone, weight });
         }
 
-        if let Some(commit) = layout_commit
-            && state.layout_commit != commit
+        if let Some(approval_mode) = layout_commit
+            && state.layout_commit != approval_mode
         {
-            changes.push(ClusterChange::SetLayoutCommit(commit));
+            changes.push(ClusterChange::SetLayoutCommit(approval_mode));
         }
         changes
     }

@@ -142,11 +142,12 @@ struct Totals {
     disk_forecast: String,
 }
 
-/// The setup checklist of a new cluster. It is hidden once the cluster has a bucket, a token or
-/// fleet, data, automatic backups and alarm emails.
+/// The setup checklist of a new cluster. It is hidden once the cluster has all of these: a bucket,
+/// client credentials, data, automatic backups and alarm emails.
 struct SetupChecklist {
     /// The name of the first bucket, if there is one.
     first_bucket_name: Option<String>,
+    /// Whether clients have credentials: a token or a device fleet exists.
     has_token: bool,
     has_data: bool,
     /// One entry for backups and one for alarm emails: (settings page path, label, is configured).
@@ -407,7 +408,7 @@ fn example_write_command(node: &Node) -> String {
 /// Builds an example `curl` command with `options`. `path` begins with the name of a bucket.
 pub fn curl_command(node: &Node, options: &str, path: &str) -> String {
     let url = node.addresses.display_url().unwrap_or_default();
-    // Pass the CA certificate, because devices do not yet trust a new cluster's CA.
+    // Pass the CA certificate, because clients do not yet trust a new cluster's CA.
     let ca_option = if url.starts_with("https:") {
         " --cacert ringfort-ca.pem"
     } else {

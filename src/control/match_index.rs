@@ -158,7 +158,7 @@ impl MatchIndexes {
         now: Instant,
     ) -> Option<Instant> {
         let table = self.table.lock();
-        let acked_at = |node: u64| {
+        let acked_send_time = |node: u64| {
             if node == self.local_id {
                 Some(now)
             } else if table.ballot == Some(ballot) {
@@ -170,15 +170,18 @@ impl MatchIndexes {
 
         // The `voters.len() / 2 + 1` newest times belong to a majority. Return the oldest of them,
         // because that whole majority has confirmed the ballot at that time or later.
-        let majority_acked_at = |voters: &BTreeSet<u64>| {
-            let mut times: Vec<_> = voters.iter().filter_map(|node| acked_at(*node)).collect();
+        let majority_send_time = |voters: &BTreeSet<u64>| {
+            let mut times: Vec<_> = voters
+                .iter()
+                .filter_map(|node| acked_send_time(*node))
+                .collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
             times.get(voters.len() / 2).copied()
         };
 
         // During a membership change there are two voter sets, and both must confirm. `None` is
         // less than any time, so the result is `None` if any set lacks a majority.
-        members.voters.iter().map(majority_acked_at).min()?
+        members.voters.iter().map(majority_send_time).min()?
     }
 
     /// Records the last index of the snapshot on disk.

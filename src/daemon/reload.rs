@@ -114,12 +114,12 @@ impl Reloader {
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_error = None;
         let mut settings_receiver = self.node.configuration.watch();
-        let mut cluster_names = settings_receiver.borrow().cluster_names.clone();
+        let mut shared_host_names = settings_receiver.borrow().cluster_names.clone();
 
         loop {
             tokio::select! {
                 Ok(()) = settings_receiver.changed() => {
-                    if std::mem::replace(&mut cluster_names, settings_receiver.borrow().cluster_names.clone()) != cluster_names {
+                    if std::mem::replace(&mut shared_host_names, settings_receiver.borrow().cluster_names.clone()) != shared_host_names {
                         ticker.reset_immediately();
                     }
                 }
@@ -173,7 +173,7 @@ impl Reloader {
 
     /// Checks that a node would start with the configuration on disk.
     fn check_config_on_disk(&self) -> Result<(), ApplyError> {
-        if let Some(files) = customer_cert_files(&self.run_arguments.read_config()?)? {
+        if let Some(files) = operator_cert_files(&self.run_arguments.read_config()?)? {
             // Ignore the validity period, because a starting node ignores it too.
             certificate::load_customer_certificate_ignoring_dates(&files)?;
         }
@@ -248,15 +248,20 @@ impl Reloader {
     /// Returns the validated certificate for `config`, or `None` if no listener uses HTTPS. The
     /// operator's certificate files are validated even if no listener uses HTTPS.
     fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, ApplyError> {
-        let cluster_names = config
+        let shared_host_names = config
             .with_cluster_settings(&self.node.control.state().sections.settings)
             .list("cluster_names");
         let advertised_hosts =
             Vec::from_iter(self.node.configuration.current().advertised_host.clone());
-        let extra_names = [config.certificate_names(), advertised_hosts, cluster_names].concat();
+        let extra_names = [
+            config.certificate_names(),
+            advertised_hosts,
+            shared_host_names,
+        ]
+        .concat();
 
         let options = CertificateOptions {
-            customer_files: customer_cert_files(config)?,
+            customer_files: operator_cert_files(config)?,
             extra_names,
             listeners: config.listen_addresses(),
         };
@@ -288,7 +293,7 @@ impl Reloader {
     /// - Otherwise the node has failed to issue its own, for example on a full disk or without the
     ///   CA key. Returns the last issued certificate, if it is still valid.
     fn fallback_certificate(&self, error: &ApplyError) -> Option<ServerCertificate> {
-        if let Some(files) = customer_cert_files(&self.active_config).ok()? {
+        if let Some(files) = operator_cert_files(&self.active_config).ok()? {
             let server_cert = certificate::load_customer_certificate_ignoring_dates(&files).ok()?;
             tracing::error!("{error}; devices that check it do not connect");
             return Some(server_cert);
@@ -356,7 +361,7 @@ impl Reloader {
 
 /// Returns the files of the certificate that the operator supplies: the files that the
 /// configuration names, or else the uploaded files.
-fn customer_cert_files(config: &Config) -> Result<Option<CertificateFiles>, ConfigError> {
+fn operator_cert_files(config: &Config) -> Result<Option<CertificateFiles>, ConfigError> {
     let files = config.tls_files()?;
     Ok(files
         .map(|(certificate_path, key_path)| CertificateFiles {

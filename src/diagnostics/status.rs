@@ -142,7 +142,7 @@ pub struct StatusReporter {
     store: Arc<DiskStore>,
     telemetry: Arc<Telemetry>,
     subsystems: Subsystems,
-    refusals: Arc<Refusals>,
+    refused_requests: Arc<Refusals>,
     handoff: Arc<Handoff>,
     ring: Arc<Ring>,
     alarms: Arc<Alarms>,
@@ -152,7 +152,7 @@ impl StatusReporter {
     pub fn new(
         runtime: &Runtime,
         subsystems: Subsystems,
-        refusals: Arc<Refusals>,
+        refused_requests: Arc<Refusals>,
         handoff: Arc<Handoff>,
         ring: Arc<Ring>,
         alarms: Arc<Alarms>,
@@ -166,7 +166,7 @@ impl StatusReporter {
             store: runtime.store.clone(),
             telemetry: runtime.telemetry.clone(),
             subsystems,
-            refusals,
+            refused_requests,
             handoff,
             ring,
             alarms,
@@ -221,7 +221,7 @@ impl StatusReporter {
         }
     }
 
-    fn control_view(&self) -> ControlView {
+    fn raft_status(&self) -> ControlView {
         let raft_status = self.control.raft.status();
         ControlView {
             leader: raft_status.leader,
@@ -232,6 +232,7 @@ impl StatusReporter {
         }
     }
 
+    /// Builds the node's current `Status`.
     pub fn view(&self) -> Status {
         let space = self.disk.space();
         let journal_stats = self.store.journal().stats();
@@ -259,7 +260,7 @@ impl StatusReporter {
             partition_count: self.owned_partition_count(),
             bucket_count: self.control.state().visible_buckets().count(),
             ring: self.ring_counts(),
-            control: self.control_view(),
+            control: self.raft_status(),
             survives: self.ring.fault_tolerance(),
             alarms: self.alarms.list().iter().map(AlarmDocument::from).collect(),
             disk: Disk {
@@ -322,7 +323,7 @@ impl StatusReporter {
             procfs::prometheus_metrics(MonotonicTime::origin().as_millis() / 1000);
         [
             self.telemetry.prometheus_metrics(&gauges),
-            self.refusals.render_prometheus(),
+            self.refused_requests.render_prometheus(),
             render_alarm_counts(&status.alarms),
             process_metrics,
         ]

@@ -5,6 +5,7 @@
 pub mod app_jobs;
 pub mod cache;
 pub mod documents;
+// Finds the stored rows whose due time has passed.
 pub mod due;
 mod errors;
 pub mod files;
@@ -13,8 +14,10 @@ pub mod indexes;
 pub mod kv_requests;
 pub mod presence;
 pub mod queues;
+// The lock service. A register is a bucket of locks.
 pub mod register;
 pub mod sinks;
+// Replication to a second site, which is another cluster.
 pub mod site;
 pub mod sources;
 pub mod task_action;

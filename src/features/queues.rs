@@ -14,6 +14,7 @@ mod archive;
 mod blocked;
 mod charges;
 mod counts;
+// Handles the requests that a running job makes, such as enqueuing further jobs.
 pub mod nested;
 mod offers;
 pub mod orders;
@@ -68,8 +69,8 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use view::PutJobResponse;
 
-/// The number of bytes of a row that are not charged to a device's write quota. The rest of the row
-/// is charged, because each step rewrites the whole row.
+/// This many bytes of a row do not count against the write quota of a client device. The rest of
+/// the row does, because each step rewrites the whole row.
 pub const UNCHARGED_ROW_BYTES: usize = 16 << 10;
 
 pub struct Queues {
@@ -94,6 +95,7 @@ pub struct Queues {
     /// The queues that raise no dead-job alarm, because the deployed app handles their dead jobs
     /// promptly.
     queues_with_dead_handler: Mutex<BTreeSet<String>>,
+    /// The client devices that have exceeded their write quota. Their waiting jobs are deferred.
     indebted_devices: charges::Debtors,
     enqueued_job_count: AtomicU64,
     leased_job_count: AtomicU64,
@@ -121,8 +123,8 @@ pub struct Queue {
 }
 
 impl Queue {
-    fn row_key(&self, key: &str) -> Result<IndexKey, NodeError> {
-        Ok(IndexKey::new(self.id, &Key::new(key.into())?))
+    fn row_key(&self, group_name: &str) -> Result<IndexKey, NodeError> {
+        Ok(IndexKey::new(self.id, &Key::new(group_name.into())?))
     }
 }
 
@@ -276,7 +278,7 @@ impl Queues {
         &self,
         caller: &Caller,
         queue_name: &str,
-        key: &str,
+        group_name: &str,
         completed_lease: Option<Tag>,
     ) -> Result<(), NodeError> {
         let Some(quota) = caller
@@ -287,7 +289,7 @@ impl Queues {
             return Ok(());
         };
         if caller.is_app() && completed_lease.is_none() {
-            return match Box::pin(self.chargeable_row_bytes(queue_name, key)).await? {
+            return match Box::pin(self.chargeable_row_bytes(queue_name, group_name)).await? {
                 0 => Ok(()),
                 bytes => quota.admit_write(bytes),
             };
@@ -296,7 +298,7 @@ impl Queues {
         let value = Box::pin(
             self.kv
                 .strong()
-                .read(&self.find_queue(queue_name).await?.row_key(key)?),
+                .read(&self.find_queue(queue_name).await?.row_key(group_name)?),
         )
         .await?;
         let row_bytes = value
@@ -369,7 +371,7 @@ impl Queues {
         }
 
         let random_id = || rng::u128().map_err(NodeError::io("naming a job"));
-        let key = match &options.group {
+        let group_name = match &options.group {
             Some(group) => group.clone(),
             None => format!(
                 "{UNGROUPED_PREFIX}{:032x}",
@@ -377,13 +379,13 @@ impl Queues {
             ),
         };
 
-        let row_key = queue.row_key(&key)?;
+        let row_key = queue.row_key(&group_name)?;
         if options.group.is_none() && op_id.is_none() {
             self.kv.strong().claim_unused_key(&row_key);
         }
 
         let reply = match (parent_run, options.device) {
-            (Some(run), _) => Box::pin(self.put_from_job(run, &queue, &key, job)).await?,
+            (Some(run), _) => Box::pin(self.put_from_job(run, &queue, &group_name, job)).await?,
             (None, Some(device)) => {
                 self.apply_step(&row_key, QueueStep::PutByDevice(job, device))
                     .await?
@@ -410,7 +412,7 @@ impl Queues {
         Ok(PutJobResponse {
             id: JobId {
                 tag: job_id,
-                row_key: key,
+                row_key: group_name,
             }
             .to_string(),
             is_duplicate: !reply.is_a_change(),

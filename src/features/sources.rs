@@ -44,9 +44,9 @@ pub struct Sources {
     finished_attempts: AtomicU64,
     /// The number of rows that those attempts wrote or removed.
     rows_changed: AtomicU64,
-    /// The scheduled time and the redacted error of each source whose last attempt on this node
-    /// failed, by source name. The replicated run history has only the full error, which may
-    /// contain data from the file.
+    /// For each source whose last attempt on this node failed, by name: that attempt's scheduled
+    /// time and its redacted error. The error in the replicated run history is no substitute,
+    /// because it may quote the file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 

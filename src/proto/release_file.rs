@@ -1,5 +1,5 @@
-//! Identifies the signed file of a Ringfort release. Rolling upgrades and audit records refer to
-//! the file in this way.
+//! Identifies the signed file of a Ringfort release by its size and SHA-256 hash, for rolling
+//! upgrades and audit records.
 
 use serde::{Deserialize, Serialize};
 

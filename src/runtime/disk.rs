@@ -23,7 +23,7 @@ const CHUNKS_PER_WRITE: usize = 16;
 #[derive(Debug, Clone, Default)]
 pub struct DiskHealth {
     pub space: Option<Space>,
-    /// Describes a directory of this node that has disappeared, in words that can start a sentence.
+    /// The former path of a directory of this node that has disappeared.
     pub missing_directory: Option<String>,
     /// A file that has disappeared although the next start needs it.
     pub missing_file: Option<LostFile>,

@@ -155,7 +155,7 @@ impl CrashReportDir {
     /// Removes the marker file that [`Self::mark_undelivered`] created. If that fails, the report
     /// is sent again, which is harmless.
     pub fn mark_delivered(&self, id: &CrashId) {
-        let _missing = fs::remove_file(self.path(id, UNDELIVERED_EXTENSION));
+        let _removal_result = fs::remove_file(self.path(id, UNDELIVERED_EXTENSION));
     }
 
     /// Returns the ids of the reports that must still be sent to peers, oldest first.

@@ -62,7 +62,8 @@ pub enum GapExtent {
     Unverified,
     /// There was no summary to compare the gap with.
     Unknown,
-    /// This many keys of the gap's bucket are missing from the partition.
+    /// The scrub has narrowed the gap to one bucket. The partition lacks this many of that bucket's
+    /// keys.
     MissingKeys(u64),
     /// The gap is one damaged object.
     OneKey,
@@ -97,10 +98,12 @@ impl Gap {
         })
     }
 
-    /// Approximates the gap's key range by the bounds `[after, until]` of a key listing. `after` is
-    /// exclusive and `until` is inclusive. A bound is `None` if no valid key expresses it.
+    /// Approximates the gap's key range by the two bounds of a key listing. The lower bound is
+    /// exclusive and the upper bound is inclusive. A bound is `None` if that end of the range is
+    /// neither a valid key nor the immediate successor of one.
     ///
-    /// If the range starts at a valid key, that key becomes `after`, so the listing omits it.
+    /// If the range starts at a valid key, the listing omits that key, so the caller must handle it
+    /// separately.
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
         let Range { start, end } = &self.key_range;

@@ -109,10 +109,10 @@ mod tests {
             written_bytes,
             "its end has no room"
         );
-        let final_bytes = supervisor_buffer.append_supervisor_line(written_bytes, &long_line[1..]);
+        let end_offset = supervisor_buffer.append_supervisor_line(written_bytes, &long_line[1..]);
         assert_eq!(
             (
-                final_bytes,
+                end_offset,
                 worker_buffer.read_supervisor_log(written_bytes).len() as u64
             ),
             (
@@ -120,6 +120,6 @@ mod tests {
                 SUPERVISOR_LOG_BYTES_MAX - written_bytes
             )
         );
-        assert_eq!(worker_buffer.read_supervisor_log(final_bytes), b"");
+        assert_eq!(worker_buffer.read_supervisor_log(end_offset), b"");
     }
 }

@@ -118,6 +118,7 @@ pub struct ValueSearch<'f> {
 pub enum Method {
     Index {
         name: String,
+        /// The type of the indexed field.
         of_type: Type,
     },
     /// A scan, with the number of values that it read.

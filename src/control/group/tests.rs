@@ -33,13 +33,17 @@ use ringfort_proto::level::FormatLevel;
 use ringfort_store::journal::recovery;
 use ringfort_store::journal::writer::OnPoison;
 
+// A group of a single node.
 mod alone;
 mod faults;
 mod forks;
 mod formats;
+// A group that grows from one node to several.
 mod growth;
+// A voter that has lost its votes and acknowledged entries.
 mod pledges;
 mod repairs;
+// A node behind a slow link.
 mod slow_line;
 
 /// The timeout of every wait. It is generous even for a slow machine.
@@ -49,7 +53,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Default)]
 struct NetworkFaults {
     cut_links: BTreeSet<(u64, u64)>,
-    frozen_nodes: BTreeSet<u64>,
+    disconnected_nodes: BTreeSet<u64>,
     /// The id of the node behind the slow link, and the time at which the link becomes free in each
     /// direction: `[to the node, from the node]`.
     slow_link: Option<(u64, [Instant; 2])>,
@@ -65,8 +69,8 @@ impl SimulatedNetwork {
     fn can_deliver(&self, from: u64, to: u64) -> bool {
         let faults = self.faults.lock();
         !faults.cut_links.contains(&(from, to))
-            && !faults.frozen_nodes.contains(&from)
-            && !faults.frozen_nodes.contains(&to)
+            && !faults.disconnected_nodes.contains(&from)
+            && !faults.disconnected_nodes.contains(&to)
     }
 
     /// The arrival time of a message that is sent now, or `None` if it is not delayed. The slow
@@ -255,10 +259,10 @@ async fn open_single_node(dir: &Path) -> Group {
 }
 
 /// Repairs the damaged Raft files of node 1, assuming that the node stores no user data. Returns a
-/// description of each loss. The damaged files are moved to `aside_dir`.
-fn accept_loss(dir: &Path, aside_dir: &Path) -> Vec<String> {
+/// description of each loss. The damaged files are moved to `quarantine_dir`.
+fn accept_loss(dir: &Path, quarantine_dir: &Path) -> Vec<String> {
     let identity = journal_identity(1);
-    recover::repair_accepting_loss(dir, aside_dir, NodeId(1), identity, &|| {
+    recover::repair_accepting_loss(dir, quarantine_dir, NodeId(1), identity, &|| {
         Ok(Default::default())
     })
     .unwrap()
@@ -453,8 +457,9 @@ impl Cluster {
         }
     }
 
+    /// Simulates a frozen node by dropping all messages to and from it. The node keeps running.
     fn freeze(&self, node: u64) {
-        self.net.faults.lock().frozen_nodes.insert(node);
+        self.net.faults.lock().disconnected_nodes.insert(node);
     }
 
     fn slow_down_link(&self, node: u64) {

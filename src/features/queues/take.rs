@@ -44,8 +44,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// In [`Queues::report_and_take`], the longest that the search for the next job may delay the
 /// report.
 const NEXT_JOB_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
-/// Every 17th search starts with an owner chosen round-robin. The others start with the owner of
-/// the next ready row according to the local replica, which may be stale. The period is prime, so
+/// A search normally starts at the owner of the next ready row in the local replica. That replica
+/// may be stale, so every 17th search picks its first owner round-robin. The period is prime, so
 /// that `search_number % owners.len()` cycles through all owners.
 const ROUND_ROBIN_PERIOD: u64 = 17;
 
@@ -111,9 +111,9 @@ impl Drop for WaitingTakeGuard<'_> {
 }
 
 impl Queues {
-    /// Leases jobs that are ready now. If other takes are already waiting, a long poll without a
-    /// `group` gets no jobs here. For fairness, it must queue behind them in
-    /// [`Self::wait_for_jobs`].
+    /// Leases jobs that are ready now. For fairness, a take gets no jobs if other takes are already
+    /// waiting, it has no `group`, and its `wait_max` is at least `POLL_WAIT`. Such a take must
+    /// queue behind the others in [`Self::wait_for_jobs`].
     pub async fn take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -452,10 +452,10 @@ impl Queues {
         self: &Arc<Self>,
         queue: &Queue,
         limit: usize,
-        is_long_poll: bool,
+        defer_fallback_offers: bool,
         responders: &mut Vec<NodeId>,
     ) -> Result<Vec<String>, NodeError> {
-        let view = self.control.view();
+        let control_view = self.control.view();
         let now_ms = self.cluster.earliest_time_ms();
         let search_number = queue.round_robin_counter.fetch_add(1, Ordering::Relaxed);
         let preferred_node = if search_number.is_multiple_of(ROUND_ROBIN_PERIOD) {
@@ -480,7 +480,10 @@ impl Queues {
 
         for (is_unreachable, node) in owners.iter().copied() {
             if keys.len() >= limit
-                || is_unreachable && view.check_read_quorums(queue.id, responders).is_ok()
+                || is_unreachable
+                    && control_view
+                        .check_read_quorums(queue.id, responders)
+                        .is_ok()
             {
                 break;
             }
@@ -499,16 +502,16 @@ impl Queues {
                 keys.extend(offer.primary_rows);
                 // A row is normally offered by its primary (its first reachable owner). The other
                 // owners offer it as a fallback, because the primary may not have received a new
-                // job yet. A long poll ignores a fallback offer until the primary has had time to
-                // offer the row.
+                // job yet. With `defer_fallback_offers`, a fallback offer is ignored until the
+                // primary has had time to offer the row.
                 fallback_offers.extend(offer.fallback_rows.into_iter().filter(|(_, ready_ms)| {
-                    !is_long_poll || due::should_handle(*ready_ms, now_ms, false)
+                    !defer_fallback_offers || due::should_handle(*ready_ms, now_ms, false)
                 }));
                 responders.push(node);
             }
         }
 
-        if keys.is_empty() || !is_long_poll {
+        if keys.is_empty() || !defer_fallback_offers {
             fallback_offers.retain(|(key, _)| !keys.contains(key));
             keys.extend(
                 fallback_offers
@@ -520,7 +523,7 @@ impl Queues {
         if keys.is_empty()
             && (owners.is_empty() || owners.iter().any(|(_, node)| !responders.contains(node)))
         {
-            view.check_read_quorums(queue.id, responders)?;
+            control_view.check_read_quorums(queue.id, responders)?;
         }
         keys.into_iter()
             .map(|key| String::from_utf8(key.0.into()).map_err(|_not_utf8| corrupt_row_error()))
@@ -596,14 +599,14 @@ impl Queues {
 
                 // Measure the lease from `proposed_at`, not from now. The lease already runs while
                 // its write commits, which can take seconds.
-                let lease_end_after_ms =
+                let request_to_lease_end_ms =
                     time::millis(proposed_at.saturating_duration_since(options.requested_at))
                         + options.lease_ms;
-                let ttl_end_after_ms = leased_job.expires_ms.map(|expires_ms| {
+                let request_to_expiry_ms = leased_job.expires_ms.map(|expires_ms| {
                     time::millis(options.requested_at.elapsed()) + (expires_ms - now_ms)
                 });
                 let start_within_ms =
-                    Some(lease_end_after_ms.min(ttl_end_after_ms.unwrap_or(u64::MAX)));
+                    Some(request_to_lease_end_ms.min(request_to_expiry_ms.unwrap_or(u64::MAX)));
                 jobs.push(JobView {
                     receipt: Some(receipt.to_string()),
                     start_within_ms,

@@ -39,7 +39,7 @@ fn describe_sink(sink_name: &str) -> String {
     }
 }
 
-fn show_command_text(sink_name: &str) -> String {
+fn status_command_for(sink_name: &str) -> String {
     if sink_name == SITE_SINK_NAME {
         "ringfort site show".to_owned()
     } else {
@@ -58,7 +58,7 @@ fn format_time_left(hours: u64) -> String {
 
 fn parked_finding(backlog: &SinkBacklog, subject: Subject) -> Finding {
     let command = if backlog.sink == SITE_SINK_NAME {
-        show_command_text(SITE_SINK_NAME)
+        status_command_for(SITE_SINK_NAME)
     } else {
         format!("ringfort sink parked {}", backlog.sink)
     };
@@ -93,7 +93,7 @@ fn log_full_finding(
 }
 
 impl SinkService {
-    /// Counts each sink's backlog in the partitions that this node delivers.
+    /// Counts each sink's backlog in the partitions whose changes this node delivers.
     pub(super) fn count_backlog(&self) -> NodeSinkStatus {
         let state = self.control.state();
         let log_bytes_max = self.log_bytes_max();
@@ -120,17 +120,17 @@ impl SinkService {
                 ..SinkBacklog::default()
             };
 
-            let mut oldest_ids = Vec::new();
+            let mut oldest_entry_candidates = Vec::new();
             for bucket_feed in feeds_of(&state, sink) {
                 let feed_counts = self
                     .lock_backlog()
                     .feed_counts(bucket_feed.id, bucket_feed.log_id);
                 backlog.waiting_count += feed_counts.waiting_count;
                 backlog.parked_count += feed_counts.parked_count;
-                oldest_ids.extend(feed_counts.oldest_candidates);
+                oldest_entry_candidates.extend(feed_counts.oldest_candidates);
             }
 
-            backlog.oldest_waiting_ms = oldest_ids
+            backlog.oldest_waiting_ms = oldest_entry_candidates
                 .into_iter()
                 .filter_map(|id| Some(self.read_entry(id).ok()??.logged_ms))
                 .min();
@@ -173,9 +173,9 @@ impl SinkService {
     }
 
     pub async fn view(&self, name: &str, may_define_sinks: bool) -> Result<SinkView, NodeError> {
-        // Read the sink's state before its backlog, because a full copy of a bucket may be adding
-        // to the backlog. In the opposite order, the copy could finish between the two reads, and
-        // the view would show it as finished without counting its last values.
+        // Read the sink's state before its backlog, because a backfill of existing values may be
+        // adding to the backlog. In the opposite order, the backfill could finish between the two
+        // reads, and the view would show it as finished without counting its last values.
         let (sink, _) = self.find_sink(name).await?;
         Ok(self.build_view(
             name,
@@ -194,7 +194,7 @@ impl SinkService {
     ) -> SinkView {
         let state = self.control.state();
         let mut statuses = Vec::new();
-        let mut uncounted_node_names = Vec::new();
+        let mut nodes_with_unreliable_counts = Vec::new();
         for (node, response) in responses {
             let status = if let SinkResponse::Status(status) = response {
                 Some(status)
@@ -208,7 +208,8 @@ impl SinkService {
                     .iter()
                     .eq(responses.iter().map(|(node, _)| node))
             }) {
-                uncounted_node_names.extend(state.member(*node).map(|member| member.name.clone()));
+                nodes_with_unreliable_counts
+                    .extend(state.member(*node).map(|member| member.name.clone()));
             }
         }
 
@@ -273,7 +274,7 @@ impl SinkService {
             hours_left: backlogs()
                 .filter_map(|backlog| backlog.hours_until_full)
                 .min(),
-            silent: uncounted_node_names,
+            silent: nodes_with_unreliable_counts,
         }
     }
 }
@@ -413,7 +414,7 @@ impl Subsystem for SinkService {
             });
             let remedy = format!(
                 "Start or correct the receiver; `{}` says more. Nothing is lost meanwhile.",
-                show_command_text(&most_urgent.sink)
+                status_command_for(&most_urgent.sink)
             );
 
             let mut finding = Finding::new(

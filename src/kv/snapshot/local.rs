@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct LocalSnapshots {
     store: Arc<DiskStore>,
-    control: Arc<Control>,
+    control_plane: Arc<Control>,
     disk: Arc<DataDisk>,
     /// The snapshots, each with the time of its last use.
     by_id: Mutex<BTreeMap<u64, (Arc<LocalSnapshot>, Instant)>>,
@@ -32,6 +32,7 @@ pub(crate) struct LocalSnapshots {
 
 pub(crate) struct LocalSnapshot {
     pub(crate) data: StoreSnapshot,
+    /// The cluster's metadata at the time of the snapshot.
     pub(crate) view: Arc<View>,
     /// The unfinished listing of changed keys, kept here until its next page is requested.
     pub(super) listing: Mutex<Option<OpenListing>>,
@@ -41,7 +42,7 @@ impl LocalSnapshots {
     pub(crate) fn new(runtime: &Runtime) -> Self {
         Self {
             store: runtime.store.clone(),
-            control: runtime.control.clone(),
+            control_plane: runtime.control.clone(),
             disk: runtime.disk.clone(),
             by_id: Mutex::default(),
         }
@@ -57,7 +58,7 @@ impl LocalSnapshots {
 
         let snapshot = LocalSnapshot {
             data,
-            view: self.control.view(),
+            view: self.control_plane.view(),
             listing: Mutex::default(),
         };
 

@@ -1,6 +1,7 @@
 //! Sends and receives crash reports between nodes. A *crash sender* is a process that delivers one
-//! report to a peer without opening the node's data store. It presents the node's certificate, but
-//! peers do not treat it as a restart of the node. Its connection carries no other traffic.
+//! report to a peer without opening the node's data store. It authenticates with the node's
+//! certificate. Unlike a normal peer connection, its connection does not announce a new run of the
+//! node, and carries only the report.
 
 use std::io;
 use std::panic::AssertUnwindSafe;

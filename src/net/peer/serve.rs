@@ -1,6 +1,6 @@
-//! Serves one incoming lane, which is the connection from an authenticated peer for one of the four
-//! classes of traffic. One-way messages are passed in order to the node's handler (the `Inbox`),
-//! and requests are handled concurrently.
+//! Serves one incoming connection from an authenticated peer. A peer has one connection per *lane*,
+//! which is a class of traffic: gossip, control, requests or bulk. One-way messages are passed in
+//! order to the node's handler (the `Inbox`), and requests are handled concurrently.
 
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,8 +29,8 @@ use ringfort_base::tick;
 /// The limit on running requests per peer and lane. It is twice the sender's limit on pending
 /// calls, because a request keeps running after its caller has abandoned it.
 pub(crate) const PEER_REQUESTS_MAX: usize = 4096;
-/// The limit on the total size of the running requests per peer and lane. It matches the total size
-/// of the client request bodies that the peer may hold at once.
+/// The limit on the total size of the running requests per peer and lane. It equals the peer's own
+/// limit on the request bodies that it accepts from its clients at once.
 const PEER_REQUEST_BYTES_MAX: usize = 96 * 1024 * 1024;
 
 /// The state of one incoming lane of a peer. It outlives the individual connections.
@@ -91,8 +91,8 @@ struct Connection {
     writer_wakeup: Notify,
     running_request_count: AtomicUsize,
     is_closing: AtomicBool,
-    /// Whether a frame was queued since [`wait_for_silence`] last cleared this flag.
-    has_queued_frame: AtomicBool,
+    /// Whether a frame was queued since [`keep_alive_until_idle`] last cleared this flag.
+    has_sent_recently: AtomicBool,
     /// Notified when a newer connection replaces this one.
     replaced_signal: Notify,
 }
@@ -105,7 +105,7 @@ impl Connection {
             writer_wakeup: Notify::new(),
             running_request_count: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
-            has_queued_frame: AtomicBool::new(false),
+            has_sent_recently: AtomicBool::new(false),
             replaced_signal: Notify::new(),
         }
     }
@@ -125,7 +125,7 @@ impl Connection {
         let is_queued = send_buffer.push(&frame).is_ok();
         drop(send_buffer);
 
-        self.has_queued_frame.store(true, Ordering::Relaxed);
+        self.has_sent_recently.store(true, Ordering::Relaxed);
 
         // The writer needs a notification only when the buffer stops being empty.
         if is_queued && was_empty {
@@ -259,7 +259,7 @@ async fn run_connection(
         let disconnect = tokio::select! {
             disconnect = receive_frames(shared, peer, lane, &mut reader, connection) => disconnect,
             write_result = &mut write_loop => return write_result.err().unwrap_or(Disconnect::ClosedLocally),
-            () = wait_for_silence(&peer.inbound.for_lane(lane).receive_activity, connection, lane) => Disconnect::IdleTimedOut,
+            () = keep_alive_until_idle(&peer.inbound.for_lane(lane).receive_activity, connection, lane) => Disconnect::IdleTimedOut,
             () = connection.replaced_signal.notified() => Disconnect::ClosedLocally,
             () = shared.wait_until_peer_closed(peer) => Disconnect::ClosedLocally,
         };
@@ -283,16 +283,20 @@ async fn run_connection(
 /// Waits until the peer has been silent for twice `PEER_SILENCE_MAX`, so that the dialling peer
 /// times out first. Meanwhile, sends keep-alive pongs while a long frame (one that takes several
 /// socket reads) is arriving.
-async fn wait_for_silence(receive_activity: &ReceiveActivity, connection: &Connection, lane: Lane) {
+async fn keep_alive_until_idle(
+    receive_activity: &ReceiveActivity,
+    connection: &Connection,
+    lane: Lane,
+) {
     while receive_activity.idle_time() < 2 * PEER_SILENCE_MAX {
         tick::next(PEER_PING_INTERVAL).await;
 
         // On a slow link, the peer's pings are stuck behind its long frame. Without an unsolicited
         // pong or another frame, the peer would consider this node dead. `ROUND_TRIP_LANE` is
         // exempt, because extra pongs would distort its round-trip times.
-        let has_queued_frame = connection.has_queued_frame.swap(false, Ordering::Relaxed);
+        let has_sent_recently = connection.has_sent_recently.swap(false, Ordering::Relaxed);
         if lane != dial::ROUND_TRIP_LANE
-            && !has_queued_frame
+            && !has_sent_recently
             && receive_activity.has_long_frame_within(PEER_PING_INTERVAL)
         {
             let _is_queued = connection.send(FrameKind::Pong, 0, dial::STILL_RECEIVING_PONG);

@@ -128,8 +128,9 @@ pub fn find_implicated_resource(
         code != Some(Code::AccessRefused) || changes_access
     };
 
-    // A change to an external server's address lists both the server and the deployed app that
-    // calls it. Consider only the server, because the app's other work is not affected.
+    // When an external server's address changes, `change.resources` holds both the server and the
+    // app that calls it. Match only the server, so that the change is not blamed for unrelated
+    // problems of the app.
     let server_resource = change
         .resources
         .iter()

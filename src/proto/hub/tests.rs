@@ -1,6 +1,6 @@
 //! Tests how a site (a customer's cluster) deals with the hub (its software vendor's server).
 //! Covers requests for support bundles, offered versions, rollbacks, the time window for updates,
-//! the hub's address, and the schedule of contacts.
+//! the hub's address, and how often the site contacts the hub.
 
 use super::address::HubAddress;
 use super::schedule::{Intervals, Schedule};
@@ -133,7 +133,7 @@ fn a_repeated_request_does_not_expire_and_is_dropped_when_the_hub_changes() {
 }
 
 #[test]
-fn a_request_that_is_both_sent_and_declined_ends_as_sent() {
+fn sending_the_bundle_overrides_declining_in_either_order() {
     for decisions in [
         [RequestStatus::Sent, RequestStatus::Declined],
         [RequestStatus::Declined, RequestStatus::Sent],
@@ -148,7 +148,7 @@ fn a_request_that_is_both_sent_and_declined_ends_as_sent() {
 }
 
 #[test]
-fn accepted_requests_and_offer_mails_are_limited_per_day() {
+fn new_requests_and_offer_announcements_are_limited_per_day() {
     let mut state = HubState::default();
     let accepted_request_count = (0..100)
         .filter(|index| {
@@ -158,7 +158,7 @@ fn accepted_requests_and_offer_mails_are_limited_per_day() {
                 .is_some()
         })
         .count();
-    let mail_count: usize = (0..100)
+    let announced_offer_count: usize = (0..100)
         .map(|index| {
             state
                 .apply(receive_offer(&format!("1.{index}"), index))
@@ -166,7 +166,10 @@ fn accepted_requests_and_offer_mails_are_limited_per_day() {
                 .len()
         })
         .sum();
-    assert_eq!((accepted_request_count, mail_count), (RECORDS_MAX, 4));
+    assert_eq!(
+        (accepted_request_count, announced_offer_count),
+        (RECORDS_MAX, 4)
+    );
     assert_eq!(
         (state.requests.len(), state.first_offer_times.len()),
         (RECORDS_MAX, RECORDS_MAX)
@@ -339,7 +342,7 @@ fn a_hub_url_is_parsed_and_no_error_quotes_its_token() {
 }
 
 #[test]
-fn a_change_to_report_shortens_the_contact_interval_but_not_the_retry_backoff() {
+fn an_unreported_change_shortens_the_contact_interval_but_not_the_retry_backoff() {
     let intervals = Intervals {
         regular_ms: 900_000,
         initial_delay_ms: 5_000,

@@ -245,6 +245,7 @@ impl Job {
         texts.map(|text| escaped_len(text)).sum::<usize>() + self.progress.size_bytes()
     }
 
+    /// Whether the job's delay, lease or back-off has not ended yet.
     pub(super) fn is_waiting(&self, now_ms: u64) -> bool {
         self.wait_period.is_some_and(|wait| now_ms < wait.end_ms())
     }
@@ -410,8 +411,8 @@ impl QueueRow {
     /// running.
     ///
     /// Call this after a restore from a backup, because the job's worker will never report a
-    /// result. The job must run again soon, while the app objects that it called still remember its
-    /// idempotency keys. Otherwise its calls would take effect twice.
+    /// result. The job must run again before the idempotency keys of its earlier calls expire.
+    /// Otherwise those calls would take effect twice.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
             return false;

@@ -29,7 +29,8 @@ pub enum ImportFailure {
     MostRowsMissing,
     RejectedRows,
     TooManyRemovals,
-    /// Requires format level 4, because older releases cannot decode this variant.
+    /// Used only once the cluster's format level (the version of its stored and wire formats) is at
+    /// least 4, because older releases cannot decode this variant.
     ColumnMissing,
 }
 

@@ -26,9 +26,9 @@ const LAST_LEVEL: u8 = 6;
 /// The engine's default table size.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's default for the number of tables at which level 0 is compacted.
-const LEVEL_0_TABLES_MAX: usize = 4;
-/// Level 0 is merged into itself if a merge into the next level would have an input more than this
-/// many times the size of level 0.
+const LEVEL_0_COMPACTION_TRIGGER: usize = 4;
+/// Level 0 is merged into itself (an intra-L0 compaction) if a merge into the next level would read
+/// more than this multiple of the size of level 0.
 const SELF_MERGE_SIZE_RATIO: u64 = 8;
 /// Level 0 is merged into itself only while it is also smaller than this.
 const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
@@ -51,7 +51,7 @@ pub(super) enum CompactionOutcome {
 pub(super) struct Levels {
     tree: AnyTree,
     views: Arc<ViewPublisher>,
-    guard: Arc<CompactionGuard>,
+    compaction_control: Arc<CompactionGuard>,
 }
 
 /// The total size of the tables on disk.
@@ -63,11 +63,11 @@ pub(super) fn total_file_bytes<'a>(tables: impl IntoIterator<Item = &'a Table>) 
 }
 
 impl Levels {
-    pub(super) fn new(views: Arc<ViewPublisher>, guard: Arc<CompactionGuard>) -> Self {
+    pub(super) fn new(views: Arc<ViewPublisher>, compaction_control: Arc<CompactionGuard>) -> Self {
         Self {
             tree: views.current().tree.clone(),
             views,
-            guard,
+            compaction_control,
         }
     }
 
@@ -125,7 +125,7 @@ impl Levels {
     }
 
     pub(super) fn is_level_0_full(&self) -> bool {
-        self.level_tables(0).len() >= LEVEL_0_TABLES_MAX
+        self.level_tables(0).len() >= LEVEL_0_COMPACTION_TRIGGER
     }
 
     /// Runs the engine's next ordinary compaction, or a smaller one if the disk has no room for it.
@@ -159,7 +159,7 @@ impl Levels {
         let outcome = self.compact_if_room(input_bytes, || {
             self.with_background_flushes(|| self.run_strategy(strategy))
         })?;
-        if outcome == CompactionOutcome::Done || level_0_tables.len() < LEVEL_0_TABLES_MAX {
+        if outcome == CompactionOutcome::Done || level_0_tables.len() < LEVEL_0_COMPACTION_TRIGGER {
             return Ok(outcome);
         }
 
@@ -178,31 +178,35 @@ impl Levels {
     }
 
     /// Merges all tables into the last level, which also drops tombstones.
-    pub(super) fn merge_all(&self, live_bytes: u64) -> Result<CompactionOutcome> {
+    pub(super) fn merge_all(&self, estimated_output_bytes: u64) -> Result<CompactionOutcome> {
         let merge = || self.publish_view(self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS));
-        self.compact_if_room(live_bytes, || self.with_background_flushes(merge))
+        self.compact_if_room(estimated_output_bytes, || {
+            self.with_background_flushes(merge)
+        })
     }
 
     /// Merges level 0 into the next used level, or into the last level if none is used. If that
-    /// merge would be too large, the output goes one level higher instead, provided that an empty
-    /// level can be spared. Tables that are flushed meanwhile stay in level 0.
-    pub(super) fn drain_level_0(&self, live_bytes: u64) -> Result<CompactionOutcome> {
+    /// merge would be too large, writes to the empty level `next_used_level - 1` instead, unless
+    /// that would leave no empty level for `rewrite_table`. Tables that are flushed meanwhile stay
+    /// in level 0.
+    pub(super) fn drain_level_0(&self, estimated_level_0_bytes: u64) -> Result<CompactionOutcome> {
         if self.level_tables(0).is_empty() {
             return Ok(CompactionOutcome::NothingToDo);
         }
 
         let next_used_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
-        let merged_bytes = live_bytes + total_file_bytes(&self.level_tables(next_used_level));
+        let merged_bytes =
+            estimated_level_0_bytes + total_file_bytes(&self.level_tables(next_used_level));
         // `rewrite_table` needs one empty level. If the next used level is 1 or 2, none can be
         // spared, so merge into that level whatever the size.
         if next_used_level <= 2
-            || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
+            || (merged_bytes <= MERGE_BYTES_MAX && self.compaction_control.has_room(merged_bytes))
         {
             self.compact_if_room(merged_bytes, || {
                 self.with_background_flushes(|| self.run_strategy(PullDown(0, next_used_level)))
             })
         } else {
-            self.compact_if_room(live_bytes, || {
+            self.compact_if_room(estimated_level_0_bytes, || {
                 self.run_strategy(PullDown(0, next_used_level - 1))
             })
         }
@@ -218,7 +222,11 @@ impl Levels {
     /// 2. Put a *marker table* there, with a single entry for one of the table's keys.
     /// 3. Merge that level into the next. Only the table to rewrite overlaps the marker, so only
     ///    these two are merged. The [`CompactionGuard`] drops the replaced values meanwhile.
-    pub(super) fn rewrite_table(&self, id: TableId, live_bytes: u64) -> Result<CompactionOutcome> {
+    pub(super) fn rewrite_table(
+        &self,
+        id: TableId,
+        estimated_output_bytes: u64,
+    ) -> Result<CompactionOutcome> {
         if self.merge_leftover_marker()? == CompactionOutcome::NoDiskSpace {
             return Ok(CompactionOutcome::NoDiskSpace);
         }
@@ -249,7 +257,7 @@ impl Levels {
             return Ok(CompactionOutcome::NothingToDo);
         };
 
-        self.compact_if_room(live_bytes, || {
+        self.compact_if_room(estimated_output_bytes, || {
             self.move_levels_down()?;
 
             let is_above_table = |level: &u8| {
@@ -278,7 +286,7 @@ impl Levels {
             if let Choice::Merge(input) = self.preview_compaction(&strategy)
                 && input.table_ids == [marker_id, id].into_iter().collect()
             {
-                self.guard
+                self.compaction_control
                     .dropping_keys_of(newer_tables, || self.run_strategy(strategy))?;
             }
             self.move_levels_down()
@@ -358,7 +366,7 @@ impl Levels {
     /// Ends a compaction by publishing a new view (the list of tables that readers use). The input
     /// files are deleted once no reader holds the old view.
     fn publish_view(&self, result: Result<()>) -> Result<()> {
-        self.guard
+        self.compaction_control
             .is_merge_finishing
             .store(false, Ordering::Release);
         self.views.refresh();
@@ -409,7 +417,7 @@ impl Levels {
         output_bytes: u64,
         compact: impl FnOnce() -> Result<()>,
     ) -> Result<CompactionOutcome> {
-        if !self.guard.has_room(output_bytes) {
+        if !self.compaction_control.has_room(output_bytes) {
             return Ok(CompactionOutcome::NoDiskSpace);
         }
 

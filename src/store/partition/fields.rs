@@ -39,10 +39,10 @@ use crate::index::{END_OF_KEYS, Index, IndexError};
 const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
-/// A value with at least this many list elements counts against the overlay's size limit with the
-/// cost of its index rows, if that exceeds the value's own size. The *overlay* is the in-memory map
-/// that holds writes until they are indexed.
-const CHARGED_ELEMENTS_MIN: usize = 64;
+/// The *overlay* holds writes in memory until they are indexed, and has a size limit. A value with
+/// at least this many list elements counts as the larger of its own size and the cost of its index
+/// rows.
+const LARGE_LIST_ELEMENTS_MIN: usize = 64;
 /// The base cost of one row against the overlay's limit. At this cost, a full overlay corresponds
 /// to about two million rows, which take seconds to write.
 const ROW_CHARGE_BYTES: usize = 32;
@@ -95,7 +95,7 @@ impl FieldIndexes {
     /// element, so a small value can cause much work. The cost therefore grows with the number of
     /// elements. To avoid parsing the value, its element count is estimated by counting commas.
     pub(super) fn overlay_cost_bytes(&self, key: &IndexKey, record: &[u8]) -> usize {
-        if record.len() < CHARGED_ELEMENTS_MIN * 2
+        if record.len() < LARGE_LIST_ELEMENTS_MIN * 2
             || !self.indexed_buckets.read().contains(&key.bucket())
         {
             return record.len();
@@ -106,7 +106,7 @@ impl FieldIndexes {
             .filter(|byte| **byte == b',')
             .take(index::ELEMENTS_MAX)
             .count();
-        let charge_per_row = if element_count < CHARGED_ELEMENTS_MIN {
+        let charge_per_row = if element_count < LARGE_LIST_ELEMENTS_MIN {
             0
         } else {
             ROW_CHARGE_BYTES + key.as_bytes().len() / 8
@@ -114,6 +114,7 @@ impl FieldIndexes {
         record.len().max(element_count * charge_per_row)
     }
 
+    /// Returns one checksum verification, not yet started, for each table of the indexes' LSM tree.
     pub(super) fn table_checks(&self) -> Vec<TableCheck> {
         self.tree
             .read()

@@ -62,14 +62,15 @@ impl RepairBacklog {
             .div_ceil(PENDING_COMPARISONS_MAX)
             .saturating_sub(1) as u64;
         let concurrency = self.pair_count.clamp(1, ACTIVE_COMPARISONS_MAX) as u64;
-        let transfer_ms = |bytes: u64, bytes_per_s: u64| bytes.saturating_mul(1000) / bytes_per_s;
+        let duration_at_rate_ms =
+            |bytes: u64, bytes_per_s: u64| bytes.saturating_mul(1000) / bytes_per_s;
         [
             // Only `PENDING_COMPARISONS_MAX` comparisons start per round. The rest wait.
             extra_rounds.saturating_mul(millis(ROOT_COMPARISON_INTERVAL)),
             RECHECK_DELAY_MS,
-            transfer_ms(self.pair_bytes, HANDOFF_BYTES_PER_SECOND * concurrency),
+            duration_at_rate_ms(self.pair_bytes, HANDOFF_BYTES_PER_SECOND * concurrency),
             millis(PARTITION_QUIET_AFTER),
-            transfer_ms(self.partition_bytes, REPAIR_SCAN_BYTES_PER_SECOND),
+            duration_at_rate_ms(self.partition_bytes, REPAIR_SCAN_BYTES_PER_SECOND),
         ]
         .into_iter()
         .fold(0, u64::saturating_add)

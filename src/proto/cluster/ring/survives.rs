@@ -82,10 +82,10 @@ impl ListRole {
 pub fn fault_tolerance(
     layout: &Layout,
     live_nodes: &BTreeSet<NodeId>,
-    replications: &[BucketReplication],
+    replication_settings: &[BucketReplication],
 ) -> FaultTolerance {
     let mut bucket_indexes = BTreeMap::new();
-    for (bucket_index, replication) in replications.iter().enumerate() {
+    for (bucket_index, replication) in replication_settings.iter().enumerate() {
         bucket_indexes.entry(*replication).or_insert(bucket_index);
     }
     if bucket_indexes.is_empty() {
@@ -203,7 +203,7 @@ fn tolerated_zone_failures(
         let zone = layout
             .candidates
             .get(node)
-            .map(|candidate| &candidate.zone)
+            .map(|node_info| &node_info.zone)
             .or_else(|| layout.leaving_zones.get(node));
         zones.push(zone.ok_or(node));
     }

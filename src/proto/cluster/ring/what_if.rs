@@ -37,7 +37,7 @@ pub struct ChangeOutcome {
 pub fn simulate(
     layout: &Layout,
     live_nodes: &BTreeSet<NodeId>,
-    replications: &[BucketReplication],
+    replication_settings: &[BucketReplication],
     change: &RingChange,
 ) -> Option<ChangeOutcome> {
     let layout = &layout.after_transitions();
@@ -71,7 +71,7 @@ pub fn simulate(
         return None;
     }
 
-    let preview = Plan::new(layout, candidates).preview(layout, &live_nodes, replications);
+    let preview = Plan::new(layout, candidates).preview(layout, &live_nodes, replication_settings);
     Some(ChangeOutcome {
         nodes: owner_counts,
         copies: preview.moves.len(),

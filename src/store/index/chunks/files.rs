@@ -88,6 +88,7 @@ impl Pointer {
         }
     }
 
+    /// The object's length in bytes.
     pub fn object_bytes(self) -> u64 {
         self.len.into()
     }
@@ -115,7 +116,7 @@ impl ChunkFile {
     /// Reads an object. The caller must verify its checksum. If the bytes are lost, returns a
     /// placeholder that fails the checksum.
     ///
-    /// The file is opened for each read, because that costs less than copying the bytes.
+    /// No file descriptor is cached, because opening the file costs less than reading the object.
     pub fn read(&self, pointer: Pointer) -> Result<RecordBytes, IndexError> {
         let result = File::open(&self.path).and_then(|mut file| {
             file.seek(SeekFrom::Start(pointer.offset))?;

@@ -1,7 +1,7 @@
-//! Keeps the secondary indexes on JSON fields consistent with the objects. Their rows are in a
-//! separate LSM tree. A row's key is an index id and a *position*: the field's value followed by
-//! the object's key. The indexer runs on the thread that writes the main index (the tree of
-//! objects), so an index build never races with a write.
+//! Keeps the secondary indexes on JSON fields consistent with the objects. The index rows are in a
+//! separate LSM tree. A row's key consists of the index id, the field's value and the object's key.
+//! The last two are the row's *position* in the index's sort order. The indexer runs on the thread
+//! that writes the main index (the tree of objects), so an index build never races with a write.
 //!
 //! Each checkpoint makes rows durable together with their objects. After a crash, the replay of the
 //! journal (write-ahead log) rewrites the rows of all objects written since the checkpoint. If a
@@ -216,7 +216,7 @@ impl Indexer {
             while step_bytes < STEP_BYTES_MAX
                 && let Some(change) = changes.next()
             {
-                step_bytes += self.add_rows(&mut rows, main_index, change, is_replay);
+                step_bytes += self.collect_row_changes(&mut rows, main_index, change, is_replay);
             }
 
             let write_result = self.write_rows(&rows);
@@ -228,7 +228,7 @@ impl Indexer {
 
     /// Adds to `rows` the insertions and removals for one changed object. Returns their size in
     /// memory.
-    fn add_rows(
+    fn collect_row_changes(
         &self,
         rows: &mut RowChanges,
         main_index: &impl Index,

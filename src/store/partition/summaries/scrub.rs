@@ -5,8 +5,8 @@
 //!
 //! The scrub has two further jobs:
 //!
-//! - It narrows the partition's gaps (key ranges that may be lost). Until then, a gap is called
-//!   unverified.
+//! - It shrinks each gap (a key range that may be lost) to the part that differs from the summary.
+//!   A gap that the scrub has not checked yet is *unverified*.
 //! - It checks that the field (secondary) indexes have the rows of each object.
 //!
 //! Writes continue during the scrub. If the scrub has already passed a written key, the write is
@@ -381,12 +381,12 @@ fn read_page(
             IndexKey::parse(key_bytes),
             footprint(key_bytes, encoded_object),
         ) {
-            (Some(key), Ok(footprint)) => {
+            (Some(key), Ok(summary_contribution)) => {
                 on_object(&key, encoded_object);
                 page.object_deltas.push(KeyDelta {
                     key,
                     old: None,
-                    new: Some(footprint),
+                    new: Some(summary_contribution),
                 });
             }
             (None, _) | (_, Err(_)) => page.damaged_keys.push(key_bytes.to_vec()),

@@ -1,9 +1,9 @@
 //! Tests a quorum write's state machine step by step, and checks that no order of responses
 //! acknowledges a write too early.
 //!
-//! An *owner* is a node that stores the key. A *rule* is a list of owners, and how many of them
-//! must acknowledge. A *hint* is a stored reminder to repair an owner later. To *remint* a
-//! last-write-wins (`lww`) write is to give it a new version with a higher timestamp.
+//! An *owner* is a replica of the key. A *rule* is a `Quorum`: a list of owners, and how many of
+//! them must acknowledge. A *hint* is a stored reminder to repair an owner later. A last-write-wins
+//! (`lww`) write is *reminted* (re-timestamped) if an owner has a higher timestamp.
 
 use std::sync::Arc;
 
