@@ -123,6 +123,9 @@ async fn fork(cluster: &mut Cluster) {
     let old = |cluster: &Cluster, node| cluster.dir.path().join(format!("old-{node}"));
     for node in [0, 1] {
         stop(cluster, node).await;
+        // The supervisor removes this file last, which must not happen during the copy.
+        let marker = cluster.data(node).join("blackbox/running.json");
+        until("the end of the supervisor", async || !marker.exists()).await;
         damage::copy(&cluster.data(node), &old(cluster, node));
     }
     restart(cluster, &[0, 1]).await;
