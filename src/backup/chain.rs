@@ -35,7 +35,7 @@ use ringfort_runtime::random::random_u64;
 /// to the backup interval, so that a persistent fault cannot fill the destination with bases.
 const REPLACEMENT_BACKOFF_MIN: Duration = Duration::from_mins(5);
 /// Staggers the nodes' attempts to replace a failed chain in a backup directory. Each node waits
-/// this long, multiplied by its position in the member list.
+/// this long, multiplied by its position among the live nodes.
 const REPLACEMENT_STAGGER: Duration = Duration::from_secs(90);
 /// A destination that has needed a base for this long counts as failing.
 const MISSING_CHAIN_TOLERANCE: Duration = Duration::from_mins(10);
@@ -61,9 +61,11 @@ struct DestinationState {
     base_needed_since: Option<Instant>,
     /// When this node last began a base to replace a failed chain, and the backoff until the next.
     last_replacement: Option<(Instant, Duration)>,
-    /// The settings at the last check. A change resets the backoff in `last_replacement`, because a
-    /// chain that ends for this reason has not failed.
+    /// The settings at the last check.
     settings_digest: Option<u64>,
+    /// Whether the settings have changed since this node last began a chain successfully. A chain
+    /// that ends for this reason has not failed, so its replacement starts no backoff.
+    has_new_settings: bool,
     /// Whether this node has stored a base. Needed because the cluster's list of backups lags.
     has_stored_base: bool,
 }
@@ -93,6 +95,8 @@ pub(crate) struct NewChain {
     /// The chain's first revision. Its `tip` is set once the base's name and size are known.
     chain: Chain,
     tip: Tip,
+    /// Whether the base is written ahead of schedule, for lack of a chain.
+    is_replacement: bool,
     pub base_time: BaseTime,
     pub snapshot: Arc<Snapshot>,
 }
@@ -173,11 +177,7 @@ impl Backups {
         let is_base_running = chains
             .of(destination)
             .any(|(id, chain)| chain.tip.is_none() && self.conditions(id, chain).is_writer_up);
-        let is_any_disk_full = self
-            .cluster
-            .live_nodes()
-            .into_iter()
-            .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
+        let lacks_space = destination == Destination::Directory && self.disk.check_space().is_err();
 
         // Require an earlier backup, so that a cluster's first backup is never made ahead of
         // schedule.
@@ -191,7 +191,7 @@ impl Backups {
         let may_start = settings_digest.is_some()
             && (has_stored_base || self.coverage.newest_backup_ms().is_some())
             && !is_base_running
-            && !is_any_disk_full;
+            && !lacks_space;
         let active_chain = chains.active(destination);
         let is_needed = may_start
             && active_chain
@@ -201,6 +201,7 @@ impl Backups {
         let local_state = by_destination.entry(destination).or_default();
         if std::mem::replace(&mut local_state.settings_digest, settings_digest) != settings_digest {
             local_state.last_replacement = None;
+            local_state.has_new_settings = true;
         }
         if !is_needed {
             local_state.base_needed_since = None;
@@ -213,7 +214,9 @@ impl Backups {
         // S3 needs no stagger here, because the upload scheduler already coordinates the nodes.
         let stagger = match destination {
             Destination::Directory => {
-                REPLACEMENT_STAGGER * u32::try_from(self.schedule_slot().0).unwrap_or(0)
+                let live_nodes = self.cluster.live_nodes();
+                let position = live_nodes.range(..self.cluster.identity.node).count();
+                REPLACEMENT_STAGGER * u32::try_from(position).unwrap_or(0)
             }
             Destination::S3 => Duration::ZERO,
         };
@@ -226,23 +229,41 @@ impl Backups {
     /// that the caller still makes a full backup.
     pub(crate) async fn begin_chain(&self, destination: Destination) -> Option<NewChain> {
         let settings_digest = self.chain_settings_digest(destination)?;
-        self.record_replacement(destination);
+        let is_replacement =
+            self.update_local_state(destination, |it| it.base_needed_since.take().is_some());
 
-        let result = Box::pin(self.try_begin_chain(destination, settings_digest)).await;
-        result
-            .inspect_err(|error| self.record_chain_failure(destination, error))
-            .ok()
+        match Box::pin(self.try_begin_chain(destination, settings_digest, is_replacement)).await {
+            Ok(new_chain) => Some(new_chain),
+            Err(error) => {
+                self.record_chain_failure(destination, &error);
+                if is_replacement {
+                    self.record_replacement(destination);
+                }
+                None
+            }
+        }
     }
 
-    /// If the new base replaces a failed chain, starts or doubles the backoff for replacements.
+    fn update_local_state<T>(
+        &self,
+        destination: Destination,
+        update: impl FnOnce(&mut DestinationState) -> T,
+    ) -> T {
+        update(
+            self.chains
+                .by_destination
+                .lock()
+                .entry(destination)
+                .or_default(),
+        )
+    }
+
+    /// Starts or doubles the backoff for replacements. A base that is never stored takes no space,
+    /// so it does not count.
     fn record_replacement(&self, destination: Destination) {
         let interval = self.configuration.current().backup_interval;
         let mut by_destination = self.chains.by_destination.lock();
         let local_state = by_destination.entry(destination).or_default();
-        if local_state.base_needed_since.take().is_none() {
-            return;
-        }
-
         let backoff = match local_state.last_replacement {
             Some((began_at, backoff)) if began_at.elapsed() < 2 * interval => {
                 (2 * backoff).min(interval)
@@ -256,6 +277,7 @@ impl Backups {
         &self,
         destination: Destination,
         settings_digest: u64,
+        is_replacement: bool,
     ) -> Result<NewChain, NodeError> {
         let id = random_u64();
         let writing_bases = Arc::clone(&self.chains.writing_bases);
@@ -298,6 +320,7 @@ impl Backups {
         let clock_epoch = history.map_or_default(|it| it.clock_epoch);
         Ok(NewChain {
             writing_guard,
+            is_replacement,
             base_time: BaseTime { at_ms, clock_epoch },
             chain: Chain {
                 revision: 1,
@@ -349,15 +372,14 @@ impl Backups {
             writing_guard,
             mut chain,
             tip,
+            is_replacement,
             ..
         } = new_chain;
         let destination = chain.destination;
-        self.chains
-            .by_destination
-            .lock()
-            .entry(destination)
-            .or_default()
-            .has_stored_base = true;
+        let had_new_settings = self.update_local_state(destination, |it| {
+            it.has_stored_base = true;
+            std::mem::take(&mut it.has_new_settings)
+        });
         chain.tip = Some(Tip {
             base_name,
             base_bytes,
@@ -372,7 +394,11 @@ impl Backups {
             store_checksum.await?;
             self.propose(command).await
         };
-        match commit_base.await {
+        let result = commit_base.await;
+        if is_replacement && (result.is_err() || !had_new_settings) {
+            self.record_replacement(destination);
+        }
+        match result {
             Ok(()) => self.clear_chain_failure(destination),
             Err(error) => self.record_chain_failure(destination, &error),
         }
@@ -449,7 +475,26 @@ impl Backups {
 
     /// Whether an increment can save a bucket's present content now.
     pub(crate) fn can_save_bucket(&self, name: &str) -> bool {
-        self.backed_up_until_ms().is_some() && !self.excluded_buckets().contains(name)
+        let state = self.control.state();
+        let can_advance = |destination| {
+            let active_chain = state.sections.backup_chains.active(destination);
+            active_chain.is_some_and(|(id, chain, _)| {
+                let conditions = self.conditions(id, chain);
+                !conditions.is_writer_failing
+                    && (conditions.is_writer_up || destination == Destination::S3)
+            })
+        };
+        [Destination::Directory, Destination::S3]
+            .into_iter()
+            .any(can_advance)
+            && !self.excluded_buckets().contains(name)
+    }
+
+    /// Makes the next increments due at once, without waiting for them.
+    pub(crate) async fn request_increment(&self) {
+        if self.backed_up_until_ms().is_some() {
+            let _follows_on_schedule = self.propose(ChainCommand::RequestIncrement).await;
+        }
     }
 
     /// Requests an increment now, and waits until it is saved. Returns its restore time, or `None`

@@ -20,8 +20,9 @@ use crate::s3::chain::S3Store;
 use crate::{Backups, files, refusal_error};
 use ringfort_base::id::NodeId;
 use ringfort_base::{sort, time};
-use ringfort_proto::control::chains::history;
-use ringfort_proto::control::chains::{Chains, Destination};
+use ringfort_proto::control::State;
+use ringfort_proto::control::chains::Destination;
+use ringfort_proto::control::chains::history::{self, ChainHistory};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::kv::backup::chain_files::{self, ChainFiles, Checksum, Gap};
 use ringfort_proto::kv::backup::{self, ENCRYPTED_SUFFIX};
@@ -159,8 +160,10 @@ struct Candidate<'b> {
     moment_ms: u64,
     clock_epoch: u32,
     files: Result<Vec<ChainFile>, Gap>,
-    /// Whether the chain still gets new increments.
-    is_active: bool,
+    /// The time up to which the chain has every change, or 0 if it gets no more increments.
+    current_at_ms: u64,
+    /// Whether a file that the moment needs is known to be missing or damaged.
+    is_damaged: bool,
 }
 
 /// Restricts the backups that a restore may use. If `place` is `None`, both places are searched. If
@@ -295,15 +298,20 @@ impl Backups {
                     location: Location::Machine(node),
                     file,
                 });
-                let is_own = |base: &Base| {
-                    backup::without_encrypted_suffix(&base.file.name)
-                        == backup::file_name(&identity.name, base.file_name_ms())
-                };
-                bases.filter(is_own).collect()
+                bases
+                    .filter(|base| self.is_own_file(&base.file.name))
+                    .collect()
             }
         };
         bases.retain(|base| base.file.cluster == identity.cluster.to_string());
         Ok(bases)
+    }
+
+    /// Whether a backup in a directory has this machine's name.
+    pub(super) fn is_own_file(&self, name: &str) -> bool {
+        let own_name = |at_ms| backup::file_name(&self.cluster.identity.name, at_ms);
+        backup::parse_start_ms(name)
+            .is_some_and(|at_ms| own_name(at_ms) == backup::without_encrypted_suffix(name))
     }
 
     async fn s3_bases(&self) -> Result<Vec<Base>, NodeError> {
@@ -478,31 +486,22 @@ impl Backups {
     /// cluster in one place. Returns `None` if no backup history is recorded for them, as for the
     /// bases of another cluster.
     fn unrestorable_periods(&self, bases: &[Base]) -> Option<Vec<Range<u64>>> {
-        let base = bases.first()?;
-        if base.file.cluster != self.cluster.identity.cluster.to_string() {
-            return None;
-        }
-
         let state = self.control.state();
-        let history = state
-            .sections
-            .backup_histories
-            .get(&base.place().destination())?;
+        let history = self.history_of(bases.first()?, &state)?;
         let names: BTreeSet<_> = bases.iter().map(|it| it.file.name.as_str()).collect();
         let interval = self.configuration.current().backup_increment_interval;
         Some(history.holes(|name| names.contains(name), interval.unwrap_or_default()))
     }
 
-    /// Whether a restore to `at_ms` should prefer the chains of the newest clock epoch. A file of
-    /// an earlier epoch may be dated closer to `at_ms`, but only because the clock was wrong.
-    ///
-    /// True if the backup history has no hole at `at_ms`. Without a history, true if `at_ms` is
-    /// about now or later.
-    fn should_prefer_newest_epoch(&self, bases: &[Base], at_ms: u64) -> bool {
-        match self.unrestorable_periods(bases) {
-            Some(holes) => !holes.iter().any(|hole| hole.contains(&at_ms)),
-            None => at_ms + NAME_TIME_SLACK_MS >= self.cluster.latest_time_ms(),
+    /// The history of the place that holds `base`. `None` for a base of another cluster.
+    pub(super) fn history_of<'s>(&self, base: &Base, state: &'s State) -> Option<&'s ChainHistory> {
+        if base.file.cluster != self.cluster.identity.cluster.to_string() {
+            return None;
         }
+        state
+            .sections
+            .backup_histories
+            .get(&base.place().destination())
     }
 
     async fn restorable_span_of(&self, bases: &[Base]) -> Result<Option<(u64, u64)>, NodeError> {
@@ -546,8 +545,7 @@ impl Backups {
     /// Finds the newest moment at or before `at_ms`. Rather than restore older data than the caller
     /// expects, it fails in these cases:
     /// - An increment that the moment builds on is missing.
-    /// - The moment's chain is not active, and a full backup without a chain lies between the
-    ///   moment and `at_ms`.
+    /// - A full backup without a chain lies between the end of the moment's chain and `at_ms`.
     pub(crate) async fn find_restore_point(
         &self,
         at_ms: u64,
@@ -566,14 +564,20 @@ impl Backups {
         let mut candidates = Vec::new();
         let mut chainless_bases = Vec::new();
         for bases in groups.values() {
-            let chains = &state.sections.backup_chains;
             candidates.extend(
-                self.best_candidate(bases, at_ms, chains, &mut chainless_bases)
+                self.best_candidate(bases, at_ms, &state, &mut chainless_bases)
                     .await?,
             );
         }
 
-        let Some(best) = candidates.into_iter().rev().max_by_key(|it| it.moment_ms) else {
+        // Each place saves at its own times. Prefer an intact moment to a slightly later damaged one.
+        let interval = self.configuration.current().backup_increment_interval;
+        let damage_penalty_ms = 2 * time::millis(interval.unwrap_or_default());
+        let rank = |it: &Candidate<'_>| {
+            it.moment_ms
+                .saturating_sub(u64::from(it.is_damaged) * damage_penalty_ms)
+        };
+        let Some(best) = candidates.into_iter().rev().max_by_key(rank) else {
             let details: String = notes.iter().map(|note| format!("; {note}")).collect();
             let advice = if state.level() < FormatLevel::FOUR {
                 "increments begin at format level 4 (`ringfort update raise`)"
@@ -587,11 +591,10 @@ impl Backups {
             return Err(Reason::NotFound.because(why).into());
         };
 
+        let saved_until_ms = best.moment_ms.max(best.current_at_ms);
         let is_closer =
-            |base: &&Base| best.moment_ms < base.file_name_ms() && base.file_name_ms() <= at_ms;
-        if let Some(base) = chainless_bases.into_iter().find(is_closer)
-            && !best.is_active
-        {
+            |base: &&Base| saved_until_ms < base.file_name_ms() && base.file_name_ms() <= at_ms;
+        if let Some(base) = chainless_bases.into_iter().find(is_closer) {
             return Err(refusal_error(format!(
                 "the increments end at {}, and the full backup {} {} is newer; restore that one by its name, or give the earlier time",
                 time::rfc3339(best.moment_ms),
@@ -617,11 +620,13 @@ impl Backups {
         &self,
         bases: &'b [Base],
         at_ms: u64,
-        chains: &Chains,
+        state: &State,
         chainless_bases: &mut Vec<&'b Base>,
     ) -> Result<Option<Candidate<'b>>, NodeError> {
         let latest_name_ms = at_ms.saturating_add(NAME_TIME_SLACK_MS);
-        let prefers_newest_epoch = self.should_prefer_newest_epoch(bases, at_ms);
+        let history = bases.first().and_then(|base| self.history_of(base, state));
+        let right_epoch = history.and_then(|it| it.epoch_at(at_ms));
+
         let mut candidates = Vec::new();
         for base in bases {
             if base.file_name_ms() > latest_name_ms {
@@ -635,26 +640,31 @@ impl Backups {
                 continue;
             };
 
-            // If the chain's last increments are missing, the listing cannot reveal that. So use
-            // the tip's moment if it is newer, and `files_for` then reports the gap.
-            let mut tips = chains.by_id.values().filter_map(|it| it.tip.as_ref());
-            let tip = tips.find(|tip| tip.base_name == base.file.name);
-            let tip_ms = tip
-                .map(|tip| tip.newest_ms)
-                .filter(|tip_ms| *tip_ms <= at_ms);
-            let moment_ms = listed_moment_ms.max(tip_ms.unwrap_or(0));
+            // If the chain's last increments are missing, `files_for` reports the gap.
+            let name = &base.file.name;
+            let known_file_ms = history.and_then(|it| it.newest_file_until(name, at_ms));
+            let moment_ms = listed_moment_ms.max(known_file_ms.unwrap_or(0));
+            let files = base.files_for(&chain, moment_ms);
+            let damage = history.and_then(|it| it.damage_of(name));
+            let active_chain = state
+                .sections
+                .backup_chains
+                .active(base.place().destination());
+            let active_chain = active_chain.filter(|(_, _, tip)| tip.base_name == *name);
             let candidate = Candidate {
                 base,
                 moment_ms,
                 clock_epoch: chain.clock_epoch,
-                files: base.files_for(&chain, moment_ms),
-                is_active: tip.is_some(),
+                current_at_ms: active_chain.map_or(0, |(_, chain, _)| chain.current_at_ms),
+                is_damaged: files.is_err()
+                    || damage.is_some_and(|it| it.intact_until_ms < moment_ms),
+                files,
             };
 
             // No older chain has anything newer than the active chain's increments, so stop here.
-            if prefers_newest_epoch
-                && candidate.is_active
-                && (moment_ms > chain.base_ms || tip_ms.is_some())
+            if active_chain.is_some()
+                && right_epoch == Some(chain.clock_epoch)
+                && moment_ms > chain.base_ms
             {
                 return Ok(Some(candidate));
             }
@@ -664,15 +674,23 @@ impl Backups {
             }
         }
 
-        let rank =
-            |it: &Candidate<'_>| (prefers_newest_epoch.then_some(it.clock_epoch), it.moment_ms);
+        // The files of a wrong clock may be dated closer to `at_ms` than the right ones. Without a
+        // history, only the present is known to belong to a certain epoch: the newest.
+        let is_present = at_ms + NAME_TIME_SLACK_MS >= self.cluster.latest_time_ms();
+        let newest_epoch = candidates.iter().map(|it| it.clock_epoch).max();
+        let right_epoch = match history {
+            None if is_present => newest_epoch,
+            Some(_) | None => right_epoch,
+        };
+        let rank = |it: &Candidate<'_>| (Some(it.clock_epoch) == right_epoch, it.moment_ms);
         Ok(candidates.into_iter().rev().max_by_key(rank))
     }
 
     /// Chooses whose backups to restore, among the `clusters` that have backups. The first rule
     /// that applies decides:
     /// - If `origin` names a cluster, choose it.
-    /// - If this cluster is empty and exactly one cluster has backups, choose that one.
+    /// - If this cluster is empty or partly restored, and exactly one cluster has backups, choose
+    ///   that one.
     /// - If only other clusters have backups, fail so that the user chooses. Do the same if a whole
     ///   restore into an empty cluster finds the backups of several clusters.
     /// - Choose this cluster.
@@ -687,13 +705,15 @@ impl Backups {
         }
 
         let this_cluster = self.cluster.identity.cluster.to_string();
-        let may_replace_a_site = is_whole_restore && self.is_cluster_empty();
+        let awaits_restore =
+            self.is_cluster_empty() || self.control.state().is_full_restore_unfinished();
+        let may_replace_a_site = is_whole_restore && awaits_restore;
         if clusters.contains(&this_cluster) && !may_replace_a_site {
             return Ok(this_cluster);
         }
         match *Vec::from_iter(clusters) {
             [] => Ok(this_cluster),
-            [only] if self.is_cluster_empty() => Ok(only.clone()),
+            [only] if awaits_restore => Ok(only.clone()),
             ref clusters => Err(refusal_error(format!(
                 "choose the cluster whose backups to restore (`--cluster`): {}; this one is {this_cluster}",
                 ringfort_proto::control::restore::quoted_list(clusters.iter().copied())

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::catalog::{Base, ChainFault, ChainFile};
+use super::catalog::{BackupPlace, Base, ChainFault, ChainFile};
 use crate::Backups;
 use crate::digest::FileDigest;
 use ringfort_base::time;
+use ringfort_proto::control::State;
 use ringfort_proto::control::chains::history::Damage;
 use ringfort_proto::control::chains::{ChainCommand, Destination, Tip};
 use ringfort_runtime::error::NodeError;
@@ -141,10 +142,52 @@ impl Backups {
                 is_full_check && own_tip.is_none_or(|tip| tip.base_name != base.file.name)
             };
             for base in Vec::from_iter(bases.iter().filter(is_inactive_and_due)) {
-                self.check_chain(base, None, 0).await?;
+                let history = self.history_of(base, &state);
+                let newest_ms =
+                    history.and_then(|it| it.newest_file_until(&base.file.name, u64::MAX));
+                self.check_chain(base, newest_ms, 0).await?;
+            }
+            if is_full_check {
+                self.check_for_lost_bases(destination, &state, &bases)
+                    .await?;
             }
         }
         checked.last_round_ms = now_ms;
+        Ok(())
+    }
+
+    /// Reports the chains whose base is not among `bases`. Pruning cannot cause that, because it
+    /// deletes a chain before its base.
+    async fn check_for_lost_bases(
+        &self,
+        destination: Destination,
+        state: &State,
+        bases: &[Base],
+    ) -> Result<(), NodeError> {
+        let history = state.sections.backup_histories.get(&destination);
+        let Some((history, other_base)) = history.zip(bases.first()) else {
+            return Ok(());
+        };
+
+        for name in history.base_names() {
+            let is_listed = bases.iter().any(|base| base.file.name == name);
+            if is_listed || (destination == Destination::Directory && !self.is_own_file(name)) {
+                continue;
+            }
+
+            let mut base = other_base.clone();
+            name.clone_into(&mut base.file.name);
+            if self.list_chain(&base).await?.is_some() {
+                let fault = ChainFault {
+                    intact_until_ms: 0,
+                    description: format!(
+                        "{name} {} is missing or unreadable",
+                        base.place().phrase()
+                    ),
+                };
+                self.report_damage(destination, name, fault).await?;
+            }
+        }
         Ok(())
     }
 
@@ -233,8 +276,22 @@ impl Backups {
         since_ms: u64,
     ) -> Result<Option<ChainFault>, NodeError> {
         for file in files.iter().filter(|file| file.at_ms > since_ms) {
-            if !self.matches_checksum(base, file).await? {
-                return Ok(Some(base.damaged_file_fault(file)));
+            match self.matches_checksum(base, file).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(Some(base.damaged_file_fault(file))),
+                // An error of S3 is usually an outage, and a chain may have been pruned meanwhile.
+                Err(error)
+                    if base.place() == BackupPlace::S3
+                        || self.list_chain(base).await?.is_none() =>
+                {
+                    return Err(error);
+                }
+                Err(error) => {
+                    return Ok(Some(ChainFault {
+                        description: error.to_string(),
+                        ..base.damaged_file_fault(file)
+                    }));
+                }
             }
         }
         Ok(None)
@@ -288,13 +345,17 @@ impl Worker<CheckProgress> for Backups {
                     last_round_ms: now_ms,
                 });
 
-            if self.chain_settings_digest(destination).is_some()
+            // The worker also wakes whenever the control state changes, as with each increment.
+            let is_due =
+                now_ms.abs_diff(checked.last_round_ms) >= time::millis(round_interval - interval);
+            if is_due
+                && self.chain_settings_digest(destination).is_some()
                 && let Err(error) = Box::pin(self.check_destination(destination, checked)).await
             {
                 tracing::warn!(%error, ?destination, "a backup could not be verified");
                 worker::record_error(&error);
             }
         }
-        Wake::SettingsChangeOrTick(round_interval)
+        Wake::SettingsChangeOrTick(interval)
     }
 }

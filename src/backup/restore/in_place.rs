@@ -143,9 +143,14 @@ impl Backups {
         } else {
             " --key KEY_FILE"
         };
+        let state = self.control.state();
+        let needs_held_app =
+            state.holds_app_objects(name) && state.any_bucket_writable_by_objects().is_some();
+        let hold_option = if needs_held_app { " --hold-app" } else { "" };
+
         Some(match self.save_increment_now().await.transpose()? {
             Ok(at_ms) => format!(
-                "to undo this, run `ringfort restore --at {} --bucket {name} --replace{key_option}`",
+                "to undo this, run `ringfort restore --at {} --bucket {name} --replace{hold_option}{key_option}`",
                 time::rfc3339(at_ms)
             ),
             Err(error) => format!(
@@ -174,6 +179,8 @@ impl Restore {
         let deletes_result = sinks.deletes_for_dropped_keys(name, staging_id).await;
         sinks.check_outboxes_empty(name).await?;
         self.lock.finish(filled_buckets).await?;
+        // Otherwise a restore to any time in the next minute would bring the replaced content back.
+        self.backups.request_increment().await;
 
         // Send the deletes only after the switch has succeeded. Otherwise consumers could delete
         // keys that still exist.

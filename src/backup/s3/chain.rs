@@ -54,7 +54,8 @@ impl Client {
         self.for_chain(base_name).put(&name, line.into()).await
     }
 
-    /// Deletes a chain's increments, the newest first, so that what is left has no gap.
+    /// Deletes a chain's files. The base's checksum goes first, so that the rest no longer counts as
+    /// a chain with gaps.
     pub(super) async fn delete_increments(&self, base_name: &str) -> Result<(), S3Error> {
         let client = self.for_chain(base_name);
         let listing = client.list().await?;
@@ -71,7 +72,9 @@ impl Client {
         }
 
         let mut objects = Vec::from_iter(&listing.objects);
-        sort::by(&mut objects, |left, right| right.name.cmp(&left.name));
+        sort::by_key(&mut objects, |object| {
+            !chain_files::is_base_checksum(&object.name)
+        });
         for object in objects {
             client.delete(&listing, object).await?;
         }

@@ -96,6 +96,15 @@ impl S3Backups {
         let skipped_backup_ms = self
             .can_skip_backup(schedule, now_ms)
             .then(|| schedule.last_scheduled_ms(now_ms, (0, 1)));
+        let state = self.backups.control.state();
+        let active_chain = state.sections.backup_chains.active(Destination::S3);
+        let active_base_ms =
+            active_chain.and_then(|(_, _, tip)| backup::parse_start_ms(&tip.base_name));
+        // After a restart, the skipped backup may be the only known one. Its time must not hide the
+        // later time of a base that exists.
+        let skipped_backup_ms =
+            skipped_backup_ms.map(|at_ms| at_ms.max(active_base_ms.unwrap_or(0)));
+
         let needs_base = self.backups.needs_base(Destination::S3);
         let mut announcement = self.announcement.lock();
         let known_times = backup_times

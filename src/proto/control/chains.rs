@@ -297,7 +297,7 @@ impl State {
                 });
                 if let Some(tip) = &chain.tip {
                     let history = histories.entry(chain.destination).or_default();
-                    history.record_progress(&tip.base_name, chain.current_at_ms);
+                    history.record_progress(&tip.base_name, chain.current_at_ms, tip.newest_ms);
                 }
                 chains.by_id.insert(id, *chain);
                 Ok(Applied::Changed)

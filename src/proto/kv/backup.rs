@@ -102,10 +102,19 @@ impl<Dir> Schedule<Dir> {
             return Vec::new();
         }
 
+        // After a missed backup, the clock may have jumped ahead. If only the span protects the old
+        // backups, do not let it jump too.
+        let is_span_only = self.retention_count == 1 && !self.retention_span.is_zero();
+        let span_end_ms = if is_span_only
+            && self.has_missed_backup(previous_backup_ms, new_backup.started_at_ms)
+        {
+            previous_backup_ms
+        } else {
+            new_backup.started_at_ms
+        };
+
         // Restoring to the start of `retention_span` needs the last backup before that start.
-        let span_start_ms = new_backup
-            .started_at_ms
-            .saturating_sub(millis(self.retention_span));
+        let span_start_ms = span_end_ms.saturating_sub(millis(self.retention_span));
         let times = backups
             .iter()
             .map(|old| old.started_at_ms)
@@ -167,6 +176,25 @@ mod tests {
     use std::time::Duration;
 
     use super::{SavedBackup, Schedule, file_name, parse_start_ms};
+
+    #[test]
+    fn a_clock_that_jumps_ahead_does_not_empty_the_retention_span() {
+        const DAY_MS: u64 = 86_400_000;
+        let schedule = Schedule {
+            dir: "/b",
+            interval: Duration::from_hours(24),
+            retention_count: 1,
+            retention_span: Duration::from_hours(3 * 24),
+        };
+        let of_day = |day| SavedBackup {
+            started_at_ms: day * DAY_MS,
+            has_values: true,
+        };
+
+        let deleted = schedule.backups_to_delete((10..=14).map(of_day).collect(), of_day(34));
+
+        assert_eq!(deleted, [10 * DAY_MS]);
+    }
 
     #[test]
     fn backups_are_staggered_and_each_node_makes_one_per_interval() {

@@ -16,7 +16,7 @@ use crate::support::metrics::{metric, metric_sum};
 use crate::support::queues::until_alarm;
 use crate::support::s3::Mock;
 use crate::support::timing::until;
-use crate::support::{Node, Reply, bundle, call, queues, sinks};
+use crate::support::{Node, Reply, bundle, call, eventually, queues, sinks};
 
 const MANUAL: &str = include_str!("../../../docs/operation/restore-to-a-time.md");
 const GOLDEN_CHAIN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-chain-1");
@@ -494,6 +494,74 @@ async fn the_check_finds_a_missing_increment_and_a_new_base_follows() {
 }
 
 #[tokio::test]
+async fn the_check_takes_a_read_error_for_damage() {
+    let site = Site::start().await;
+    change(&site.owner, "PUT", "/v1/buckets/b", r#"{"kind":"lww"}"#).await;
+    site.begin_chain().await;
+
+    // The check may have read an increment before it is replaced, so repeat with new ones. A link
+    // to a directory stands in for a file on a bad sector.
+    let link = site.dir.path().join("link");
+    eventually("the alarm", async || {
+        change(&site.owner, "PUT", "/v1/kv/b/k", "changed").await;
+        for path in site.increments().iter().filter(|path| path.is_file()) {
+            std::os::unix::fs::symlink(site.dir.path(), &link).unwrap();
+            std::fs::rename(&link, path).unwrap();
+        }
+        let alarms = ask(&site.owner, "GET", "/v1/alarms", "").await;
+        alarms.text().contains("backup_damaged").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_restore_is_refused_if_a_finished_chain_has_lost_its_last_increment() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    fill(owner).await;
+    site.begin_chain().await;
+    change(owner, "PUT", "/v1/kv/l/k", "in the lost increment").await;
+    let at = saved_moment(owner).await;
+    let lost_increments = site.increments();
+    set(owner, "backup_increments", "off").await;
+    until("the end of the chain", async || {
+        metric(owner, "ringfort_backup_current_timestamp_seconds").await == 0
+    })
+    .await;
+
+    std::fs::remove_file(lost_increments.last().unwrap()).unwrap();
+
+    let refusal = restore(owner, json!({ "at": at, "buckets": ["l"], "as": "copy" })).await;
+    assert_eq!(refusal.status, 422, "{refusal:?}");
+}
+
+#[tokio::test]
+async fn a_restore_in_place_is_saved_at_once() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    set(owner, "backup_increments", "1h").await;
+    fill(owner).await;
+    set(owner, "backup_dir", site.backups.to_str().unwrap()).await;
+    until("the base", async || {
+        metric(owner, "ringfort_backup_current_timestamp_seconds").await > 0
+    })
+    .await;
+    change(owner, "PUT", "/v1/kv/l/k", "a mistake").await;
+
+    restored(
+        owner,
+        json!({ "at": "now", "buckets": ["l"], "replace": true }),
+    )
+    .await;
+
+    until(
+        "an increment before the restore and one after",
+        async || site.increments().len() == 2,
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn a_site_that_has_removed_its_only_bucket_restores_its_own_data() {
     let lost = Site::start().await;
     change(&lost.owner, "DELETE", "/v1/buckets/firmware", "").await;
@@ -528,21 +596,32 @@ async fn a_restore_is_refused_if_the_newest_increment_is_missing() {
     })
     .await;
 
-    // With this interval, only the increment that can undo a restore is saved.
+    // With this interval, only a restore causes increments.
     change(owner, "PUT", "/v1/kv/b/k", "1").await;
     restored(
         owner,
         json!({ "at": "now", "buckets": ["b"], "replace": true }),
     )
     .await;
+    until("both increments", async || site.increments().len() == 2).await;
     std::fs::remove_file(site.increments().pop().unwrap()).unwrap();
 
-    let refusal = restore(
-        owner,
-        json!({ "at": "now", "buckets": ["b"], "as": "copy" }),
-    )
+    // The node records an increment just after it has stored the file.
+    let request = json!({ "at": "now", "buckets": ["b"], "as": "copy" }).to_string();
+    until("the refusal", async || {
+        let json = [("content-type", "application/json")];
+        call(
+            owner,
+            "POST",
+            "/v1/restore-points/plan",
+            &json,
+            request.clone(),
+        )
+        .await
+        .status
+            == 422
+    })
     .await;
-    assert_eq!(refusal.status, 422, "{refusal:?}");
 }
 
 #[tokio::test]

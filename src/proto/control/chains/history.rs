@@ -5,7 +5,7 @@
 //! The backup files alone do not reveal holes. No increment is written while nothing changes, so a
 //! period without files may simply have been idle.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ const SEGMENT_PAUSE_MAX: Duration = Duration::from_secs(150);
 /// Beyond this limit the oldest segment is dropped, so the hole after it is no longer reported.
 const SEGMENTS_MAX: usize = 512;
 const DAMAGED_CHAINS_MAX: usize = 16;
+/// An increment that is this late still leaves no hole between two segments.
+const INCREMENT_DELAY_MAX: Duration = Duration::from_secs(15);
 /// If a new chain begins more than this long before the end of a recorded segment, the clock has
 /// been set back.
 const CLOCK_SETBACK_MIN: Duration = Duration::from_secs(30);
@@ -39,6 +41,9 @@ struct Segment {
     base_name: String,
     from_ms: u64,
     until_ms: u64,
+    /// The time of the chain's newest file at `until_ms`.
+    newest_file_ms: u64,
+    clock_epoch: u32,
 }
 
 /// A damaged or missing file of a chain.
@@ -56,26 +61,23 @@ impl ChainHistory {
     /// Starts a new clock epoch if the chain that begins at `at_ms` shows that the clock was set
     /// back.
     pub(super) fn record_chain_start(&mut self, at_ms: u64) {
-        let is_dated_ahead =
-            |segment: &Segment| segment.until_ms > at_ms + millis(CLOCK_SETBACK_MIN);
-        if !self.segments.iter().any(is_dated_ahead) {
-            return;
-        }
-
-        self.clock_epoch += 1;
-        self.segments.retain(|segment| segment.from_ms < at_ms);
-        for segment in &mut self.segments {
-            segment.until_ms = segment.until_ms.min(at_ms);
+        let is_dated_ahead = |segment: &Segment| {
+            segment.clock_epoch == self.clock_epoch
+                && segment.until_ms > at_ms + millis(CLOCK_SETBACK_MIN)
+        };
+        if self.segments.iter().any(is_dated_ahead) {
+            self.clock_epoch += 1;
         }
     }
 
     /// Records that the chain of this base has every change up to `at_ms`.
-    pub(super) fn record_progress(&mut self, base_name: &str, at_ms: u64) {
+    pub(super) fn record_progress(&mut self, base_name: &str, at_ms: u64, newest_file_ms: u64) {
         if let Some(segment) = self.segments.back_mut()
             && segment.base_name == base_name
             && at_ms <= segment.until_ms + millis(SEGMENT_PAUSE_MAX)
         {
             segment.until_ms = at_ms;
+            segment.newest_file_ms = newest_file_ms;
             return;
         }
 
@@ -86,6 +88,8 @@ impl ChainHistory {
             base_name: base_name.to_owned(),
             from_ms: at_ms,
             until_ms: at_ms,
+            newest_file_ms,
+            clock_epoch: self.clock_epoch,
         });
     }
 
@@ -105,18 +109,60 @@ impl ChainHistory {
         self.damage.iter().find(|it| it.base_name == base_name)
     }
 
+    /// The names of the bases that have had a chain. Some may have been pruned since.
+    pub fn base_names(&self) -> BTreeSet<&str> {
+        self.segments.iter().map(|it| &*it.base_name).collect()
+    }
+
+    /// The time of a file that the chain of this base must have: the newest known one that is not
+    /// after `at_ms`. A listing cannot show that a chain's last files are missing.
+    pub fn newest_file_until(&self, base_name: &str, at_ms: u64) -> Option<u64> {
+        let segments = self.segments.iter().filter(|it| it.base_name == base_name);
+        segments
+            .map(|it| it.newest_file_ms)
+            .filter(|file_ms| *file_ms <= at_ms)
+            .max()
+    }
+
+    /// The clock epoch whose chains have saved the time `at_ms`, or else the last time before it.
+    pub fn epoch_at(&self, at_ms: u64) -> Option<u32> {
+        let pause_max_ms = millis(SEGMENT_PAUSE_MAX);
+        let earlier_segments = self.segments.iter().filter(|it| it.from_ms <= at_ms);
+        let epochs: BTreeSet<_> = earlier_segments
+            .clone()
+            .filter(|it| at_ms <= it.until_ms + pause_max_ms || self.segments.back() == Some(*it))
+            .map(|it| it.clock_epoch)
+            .collect();
+        let (Some(&oldest), Some(&newest)) = (epochs.first(), epochs.last()) else {
+            return Some(earlier_segments.max_by_key(|it| it.until_ms)?.clock_epoch);
+        };
+
+        // If several epochs have saved this time, the clock was wrong in all but one. A later pause in
+        // the newest epoch may be the forward jump of a clock that was behind. Its files would then
+        // hold later writes than their times claim.
+        let mut neighbours = self.segments.iter().zip(self.segments.iter().skip(1));
+        let may_have_been_behind = neighbours.any(|(before, after)| {
+            before.clock_epoch == newest
+                && after.from_ms > at_ms.max(before.until_ms + pause_max_ms)
+        });
+        Some(if may_have_been_behind { oldest } else { newest })
+    }
+
     /// Returns the holes in chronological order. A restore is possible to either bound of a hole,
     /// but not to a time between them. A hole that is still open has the end `u64::MAX`.
     ///
     /// `has_base` tells whether the base with the given name still exists. `interval` is the
     /// regular time between two increments.
     pub fn holes(&self, has_base: impl Fn(&str) -> bool, interval: Duration) -> Vec<Range<u64>> {
-        let pause_max_ms = millis(SEGMENT_PAUSE_MAX.max(2 * interval));
+        let pause_max_ms = millis(interval.max(Duration::from_mins(1)) + INCREMENT_DELAY_MAX);
+        let mut segments = Vec::from_iter(&self.segments);
+        segments.sort_by_key(|segment| segment.from_ms);
+
         let mut holes = Vec::new();
-        let mut saved_until_ms = self.segments.front().map_or(0, |first| first.from_ms);
+        let mut saved_until_ms = segments.first().map_or(0, |first| first.from_ms);
         let mut has_lost_files = false;
 
-        for segment in &self.segments {
+        for segment in segments {
             let intact_until_ms = self
                 .damage_of(&segment.base_name)
                 .map_or(u64::MAX, |damage| damage.intact_until_ms);
@@ -171,8 +217,9 @@ mod tests {
     fn history_of(chains: &[(&str, std::ops::RangeInclusive<u64>)]) -> ChainHistory {
         let mut history = ChainHistory::default();
         for (base_name, minutes) in chains {
+            history.record_chain_start(minutes.start() * MINUTE_MS);
             for minute in minutes.clone() {
-                history.record_progress(base_name, minute * MINUTE_MS);
+                history.record_progress(base_name, minute * MINUTE_MS, minute * MINUTE_MS);
             }
         }
         history
@@ -213,6 +260,13 @@ mod tests {
     }
 
     #[test]
+    fn two_minutes_between_two_chains_are_a_hole() {
+        let history = history_of(&[("a", 0..=20), ("b", 22..=100)]);
+
+        assert_eq!(periods(&history, 1), [(0, 20), (22, 100)]);
+    }
+
+    #[test]
     fn a_chain_whose_base_is_gone_leaves_a_hole() {
         let history = history_of(&[("a", 0..=20), ("gone", 21..=60), ("c", 61..=100)]);
 
@@ -229,6 +283,25 @@ mod tests {
 
         history.clear_damage("b");
         assert_eq!(periods(&history, 1), [(0, 39), (41, 100)]);
+    }
+
+    #[test]
+    fn the_files_of_a_clock_that_was_ahead_are_passed_over() {
+        let history = history_of(&[("a", 0..=20), ("a", 70..=80), ("b", 31..=100)]);
+
+        let epochs = [10, 75, 200].map(|minute| history.epoch_at(minute * MINUTE_MS));
+
+        assert_eq!(epochs, [Some(0), Some(1), Some(1)]);
+        assert_eq!(periods(&history, 1), [(0, 20), (31, 100)]);
+    }
+
+    #[test]
+    fn the_files_of_a_clock_that_was_behind_are_passed_over() {
+        let history = history_of(&[("a", 0..=60), ("b", 20..=25), ("b", 66..=100)]);
+
+        let epochs = [22, 59, 64, 70].map(|minute| history.epoch_at(minute * MINUTE_MS));
+
+        assert_eq!(epochs, [Some(0), Some(0), Some(0), Some(1)]);
     }
 
     #[test]

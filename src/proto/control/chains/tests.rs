@@ -214,7 +214,7 @@ fn a_report_of_damage_ends_the_chain_and_matches_the_golden_bytes() {
     );
     assert_eq!(
         ringfort_base::codec::hex(&section),
-        format!("0101010462617365809bee02809bee0201{DAMAGE_HEX}00")
+        format!("0101010462617365809bee02809bee02809bee020001{DAMAGE_HEX}00")
     );
 }
 
