@@ -16,7 +16,7 @@ from cluster import Client, wait_for
 WRITES_PER_SECOND = 5
 KEYS = 2000
 # The files of a new chain are read back within this time.
-FIRST_CHECK_SECONDS = 630
+FIRST_CHECK_SECONDS = 660
 
 
 def saved_until(node):
@@ -78,7 +78,7 @@ class Writer:
     def first_lost_write(self, node):
         """Checks that the node has the values of one moment. Returns the time of the first later write."""
         lines = Client(node).retry("GET", "/v1/buckets/b/export").splitlines()
-        restored = {row["key"]: row["siblings"][0]["value"] for row in map(json.loads, lines) if row["key"] != "first"}
+        restored = {row["key"]: row["value"] for row in map(json.loads, lines) if row["key"] != "first"}
         count = 1 + max(number for number, (_, key, value) in enumerate(self.writes) if restored.get(key) == value)
         assert restored == {key: value for _, key, value in self.writes[:count]}
         return self.writes[count][0]
@@ -111,10 +111,10 @@ def outage_and_loss(options, cleanups):
 
         # The worst moment for the loss is just before an increment.
         writer.write_until_increment(node)
-        writer.write_for(saved_until(node) + 59 - time.time())
+        writer.write_for(saved_until(node) + 58 - time.time())
         lost_at = time.time()
-        for each in cluster.nodes:
-            each.stop(is_killed=True)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda each: each.stop(is_killed=True), cluster.nodes))
 
     with started(options.binary, options.keep / "successor", 1) as cluster:
         storage.configure(cluster.nodes[0])

@@ -97,7 +97,7 @@ def upload(world, node, file):
 @step(2, lambda world: [site for site in [world.office, *world.sites] if site.buckets])
 def backup(world, site):
     world.cross()
-    if world.has("increments") and site is world.office and world.number % 3 == 1:
+    if world.has("increments") and site is world.office and world.number % 4 == 3:
         world.notes["backups"][site.name] = Moment(world)
         return
 

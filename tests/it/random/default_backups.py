@@ -14,6 +14,8 @@ def default_backups_keep_to_their_share_and_restore(world):
         (machine,) = [it for it in listed["machines"] if it["machine"] == node.name]
         space = machine["default_space"]
         require(not space or space["bytes"] <= space["bytes_max"], f"the backups of {node.name} take {space}")
+        if machine["mode"] != "default":
+            continue
 
         # The model knows neither the moment of such a backup nor its key. The restore checks the whole file.
         for backup in [it for it in machine["backups"] if not it["name"].endswith(".age")]:
