@@ -33,15 +33,6 @@ async fn house() -> House {
     house
 }
 
-/// Waits for the page that shows the success message with this key.
-pub(super) async fn until_done(browser: &Browser, key: &str) {
-    let script = format!(
-        "return new URLSearchParams(location.search).get('done') === '{key}' \
-         && document.querySelector('div.notice.ok')?.checkVisibility()"
-    );
-    browser.until(&format!("done={key}"), &script).await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bucket_and_its_values_live_and_die_by_clicks() {
     let house = house().await;

@@ -7,8 +7,8 @@ use std::path::Path;
 use ringfort::diagnostics::logs;
 use serde_json::{Value, json};
 
-use super::actions::until_done;
 use crate::support::browser::driver::Browser;
+use crate::support::browser::house::until_done;
 use crate::support::browser::house::{PASSWORD, sign_in};
 use crate::support::browser::inspect::{Inspector, all_views};
 use crate::support::machines::Machines;

@@ -1,7 +1,7 @@
 //! A person creates a file bucket, and uploads, downloads and deletes a file.
 
-use super::actions::until_done;
 use crate::support::browser::house::House;
+use crate::support::browser::house::until_done;
 use crate::support::browser::inspect::Inspector;
 use crate::support::call;
 

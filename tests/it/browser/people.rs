@@ -3,8 +3,8 @@
 use hyper::Method;
 use serde_json::Value;
 
-use super::actions::until_done;
 use crate::support::browser::driver::Browser;
+use crate::support::browser::house::until_done;
 use crate::support::browser::house::{House, KEEPER, PASSWORD};
 use crate::support::browser::inspect::Inspector;
 use crate::support::{Ask, call, client};

@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::actions::until_done;
 use crate::support::browser::house::House;
+use crate::support::browser::house::until_done;
 use crate::support::browser::inspect::Inspector;
 use crate::support::queues::{report, take};
 

@@ -1,7 +1,7 @@
 //! A person finds a refused state, compares it with the present one, restores it, and frees an id.
 
-use super::actions::until_done;
 use crate::support::browser::house::House;
+use crate::support::browser::house::until_done;
 use crate::support::browser::inspect::Inspector;
 use crate::support::call;
 use crate::support::register::{Gate, furnish};

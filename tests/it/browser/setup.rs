@@ -3,9 +3,9 @@
 
 use serde_json::Value;
 
-use super::actions::until_done;
 use crate::support::browser::driver::Browser;
 use crate::support::browser::house::sign_in;
+use crate::support::browser::house::until_done;
 use crate::support::browser::inspect::Inspector;
 use crate::support::eventually;
 use crate::support::mail::Site;

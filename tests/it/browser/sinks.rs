@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::actions::until_done;
 use crate::support::api::get;
 use crate::support::browser::house::House;
+use crate::support::browser::house::until_done;
 use crate::support::browser::inspect::Inspector;
 use crate::support::eventually;
 use crate::support::receiver::Receiver;

@@ -5,7 +5,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::forms::marked_field;
+use crate::support::console::marked_field;
 use crate::support::console::{Browser, live, until_it_says};
 use crate::support::members::{cluster, get, invite, owned_by, start};
 use crate::support::timing::poll_fast;

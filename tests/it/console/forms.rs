@@ -4,6 +4,7 @@ use serde_json::json;
 
 use crate::support::api::get;
 use crate::support::console::Browser;
+use crate::support::console::marked_field;
 use crate::support::{self, Node, call};
 use ringfort::base::time::WallTime;
 
@@ -233,12 +234,6 @@ async fn a_bucket_of_objects_leads_to_their_methods() {
     assert_says(&key, &["holds the app’s objects", "id=\"repair\""]);
     assert!(!key.contains(">Edit<"));
     assert_says(&ann.page("/data/out").await, &["href=\"/data/out/new\""]);
-}
-
-/// The name of the field that a refusal marks.
-pub(super) fn marked_field(html: &str) -> Option<&str> {
-    let tag = html.split('<').find(|tag| tag.contains("aria-invalid"))?;
-    tag.split_once(" name=\"")?.1.split('"').next()
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use ringfort::base::limits::LIVE_STREAMS_MAX;
 use ringfort::console;
 use serde_json::json;
 
-use super::forms::marked_field;
+use crate::support::console::marked_field;
 use crate::support::console::{Browser, FORM, HTML, PASSWORD, SAME_ORIGIN, live, until_it_says};
 use crate::support::{self, Ask, Node, Reply, assert_speed, call};
 

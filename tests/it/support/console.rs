@@ -172,3 +172,9 @@ pub async fn until_it_says(stream: &mut NodeResponse, text: &mut String, wanted:
         text.push_str(&String::from_utf8_lossy(&piece));
     }
 }
+
+/// The name of the field that a refusal marks.
+pub fn marked_field(html: &str) -> Option<&str> {
+    let tag = html.split('<').find(|tag| tag.contains("aria-invalid"))?;
+    tag.split_once(" name=\"")?.1.split('"').next()
+}

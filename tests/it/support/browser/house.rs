@@ -316,3 +316,12 @@ pub async fn sign_in(browser: &Browser, node: &Node) {
         .until("inside", "return location.pathname === '/'")
         .await;
 }
+
+/// Waits for the page that shows the success message with this key.
+pub async fn until_done(browser: &Browser, key: &str) {
+    let script = format!(
+        "return new URLSearchParams(location.search).get('done') === '{key}' \
+         && document.querySelector('div.notice.ok')?.checkVisibility()"
+    );
+    browser.until(&format!("done={key}"), &script).await;
+}
