@@ -1,5 +1,5 @@
 //! Single sign-on with OpenID Connect. `/sign-in/oidc` redirects the browser to the identity
-//! provider. The provider then redirects the browser to [`CALLBACK_PATH`].
+//! provider. The provider then redirects the browser to `CALLBACK_PATH`.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Uri, header};
