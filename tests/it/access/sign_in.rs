@@ -675,10 +675,10 @@ async fn the_first_run_is_on_the_terminal_and_the_owner_helps_people_in() {
     };
     let code = ended(owner(&["claim-code"]));
     let log = server.log();
-    let told = log.lines().find(|line| line.contains(" page=\"")).unwrap();
-    assert!(code.code == 0, "{code:?} {told}");
-    assert!(told.contains(code.out.trim()), "{code:?} {told}");
-    assert!(told.contains(&server.url().await), "{code:?} {told}");
+    let logged = log.lines().find(|line| line.contains(" page=\"")).unwrap();
+    assert!(code.code == 0, "{code:?} {logged}");
+    assert!(logged.contains(code.out.trim()), "{code:?} {logged}");
+    assert!(logged.contains(&server.url().await), "{code:?} {logged}");
     // Only its owner: a token that may do everything does not open it.
     let admin = server.client("ops", &["admin"]).await;
     assert_eq!(
