@@ -20,6 +20,7 @@ pub mod holders;
 
 use tokio::sync::watch;
 
+use crate::history::counters::CounterReader;
 use crate::logs;
 use crate::logs::Logs;
 use ringfort_base::codec::Blob;
@@ -41,7 +42,6 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::drill::spare;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{MatchAll, PageQuery, ReadFrom, Reader};
@@ -124,7 +124,7 @@ pub struct BlackBox {
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     store: Arc<DiskStore>,
-    telemetry: Arc<Telemetry>,
+    counter_reader: CounterReader,
     open_copies: Arc<Mutex<BTreeMap<(NodeId, &'static str), OpenCopy>>>,
     /// Changes after each append to the timeline or the metrics log.
     append_count: watch::Sender<u64>,
@@ -139,7 +139,7 @@ impl BlackBox {
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
             store: runtime.store.clone(),
-            telemetry: runtime.telemetry.clone(),
+            counter_reader: CounterReader::new(runtime),
             open_copies: Arc::default(),
             append_count: watch::Sender::default(),
             logs: OnceLock::default(),

@@ -18,6 +18,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 pub mod availability;
+pub mod counters;
 pub mod series;
 pub mod trends;
 

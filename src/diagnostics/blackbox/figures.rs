@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::blackbox::{BlackBox, REPLICATED_LOGS};
+use crate::history::counters::Counters;
 use crate::latency::percentile_us;
 use crate::logs;
 use ringfort_base::id::NodeId;
@@ -42,8 +42,7 @@ const SIZE_LIMITS: SizeLimits = SizeLimits {
     total_bytes: FIGURES_LOG_BYTES_MAX,
 };
 
-/// The request rate metric of each operation, in the order of
-/// `CounterSnapshot::counts_by_operation`.
+/// The request rate metric of each operation, in the order of `Counters::operations`.
 const RATE_FIGURES: [Figure; OPERATION_COUNT] = [
     Figure::GetRate,
     Figure::PutRate,
@@ -62,15 +61,6 @@ const LATENCY_FIGURES: [(usize, Figure, u64); 4] = [
     (1, Figure::PutP99, 99),
 ];
 
-/// A snapshot of the counters from which rates are computed.
-struct CounterSnapshot {
-    taken_at: Instant,
-    counts_by_operation: [ResponseCounts; OPERATION_COUNT],
-    /// The histogram of the durations of the journal's disk syncs.
-    sync_histogram: Vec<u64>,
-    disk_free_bytes: Option<u64>,
-}
-
 /// The open metrics log, and the sequence number of its next line.
 struct FiguresLog {
     writer: Writer,
@@ -78,29 +68,9 @@ struct FiguresLog {
 }
 
 impl BlackBox {
-    fn snapshot_counters(&self) -> CounterSnapshot {
-        let sync_histogram = self
-            .store
-            .journal()
-            .stats()
-            .duration_histogram
-            .iter()
-            .map(|count| count.load(Ordering::Relaxed));
-        CounterSnapshot {
-            taken_at: time::mono(),
-            counts_by_operation: self.telemetry.counts(),
-            sync_histogram: sync_histogram.collect(),
-            disk_free_bytes: self.disk.space().map(|space| space.free_bytes),
-        }
-    }
-
-    /// Computes the metrics for the time between two snapshots, and adds current values such as the
+    /// Computes the metrics for the time between two readings, and adds current values such as the
     /// CPU load. [`append_sample`] later adds the metrics that are read from `/proc`.
-    fn figures_since(
-        &self,
-        before: &CounterSnapshot,
-        now: &CounterSnapshot,
-    ) -> BTreeMap<Figure, f64> {
+    fn figures_since(&self, before: &Counters, now: &Counters) -> BTreeMap<Figure, f64> {
         let mut figures = figures_between(before, now);
         figures.extend([
             (
@@ -164,18 +134,11 @@ async fn measure_timer_lag(duration: Duration) -> Duration {
     }
 }
 
-/// Computes rates and latencies from two snapshots of the counters.
-fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<Figure, f64> {
-    let elapsed_s = now
-        .taken_at
-        .saturating_duration_since(before.taken_at)
-        .as_secs_f64()
-        .max(0.001);
+/// Computes rates and latencies from two readings of the counters.
+fn figures_between(before: &Counters, now: &Counters) -> BTreeMap<Figure, f64> {
+    let elapsed_s = now.monotonic_ms.saturating_sub(before.monotonic_ms).max(1) as f64 / 1000.0;
     let per_second = |count: u64| count as f64 / elapsed_s;
-    let count_pairs = now
-        .counts_by_operation
-        .iter()
-        .zip(&before.counts_by_operation);
+    let count_pairs = now.operations.iter().zip(&before.operations);
     let interval_counts = Vec::from_iter(count_pairs.map(|(now, before)| now.since(before)));
 
     let rates = interval_counts
@@ -195,12 +158,7 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
         figures.extend(latency_us.map(|us| (figure, us as f64)));
     }
 
-    let sync_histogram: Vec<u64> = before
-        .sync_histogram
-        .iter()
-        .zip(&now.sync_histogram)
-        .map(|(before, now)| now.saturating_sub(*before))
-        .collect();
+    let sync_histogram = now.sync_histogram_since(before);
     figures.extend(detect::sync_p99_ms(&sync_histogram).map(|ms| (Figure::SyncP99, ms as f64)));
 
     if let (Some(free_before), Some(free_now)) = (before.disk_free_bytes, now.disk_free_bytes) {
@@ -264,8 +222,8 @@ fn open_log(dir: PathBuf) -> io::Result<FiguresLog> {
 /// The state of the background worker that samples the metrics.
 #[derive(Default)]
 pub struct FigureSampling {
-    previous_snapshot: Option<CounterSnapshot>,
-    /// The async runtime's largest timer delay since `previous_snapshot`.
+    previous_counters: Option<Counters>,
+    /// The async runtime's largest timer delay since `previous_counters`.
     max_timer_lag: Duration,
     log: Option<FiguresLog>,
 }
@@ -283,12 +241,12 @@ impl Worker<FigureSampling> for BlackBox {
             return Wake::Signal;
         }
 
-        let current_snapshot = self.snapshot_counters();
+        let current_counters = self.counter_reader.read();
         let figures = sampling
-            .previous_snapshot
+            .previous_counters
             .take()
-            .map(|previous_snapshot| self.figures_since(&previous_snapshot, &current_snapshot));
-        sampling.previous_snapshot = Some(current_snapshot);
+            .map(|previous_counters| self.figures_since(&previous_counters, &current_counters));
+        sampling.previous_counters = Some(current_counters);
         let Some(mut figures) = figures else {
             return Wake::Signal;
         };
@@ -326,45 +284,47 @@ impl Worker<FigureSampling> for BlackBox {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::time::Duration;
 
-    use super::{CounterSnapshot, OPERATION_COUNT, append_sample, figures_between};
+    use super::{Counters, OPERATION_COUNT, append_sample, figures_between};
     use crate::logs;
     use ringfort_base::id::NodeId;
-    use ringfort_base::time;
     use ringfort_observe::figures::{Figure, FigureSample};
     use ringfort_observe::logline::LogRecord;
     use ringfort_proto::diagnostics::stamp::Stamp;
     use ringfort_runtime::telemetry::{LATENCY_BUCKET_COUNT, ResponseCounts};
 
     #[test]
-    fn figures_cover_the_time_between_two_snapshots() {
+    fn figures_cover_the_time_between_two_readings() {
         let counts = ResponseCounts {
             status_classes: [0; 5],
             latency_buckets: [0; LATENCY_BUCKET_COUNT],
         };
-        let taken_at = time::mono();
-        let before = CounterSnapshot {
-            taken_at,
-            counts_by_operation: [counts; OPERATION_COUNT],
-            sync_histogram: vec![5; 16],
+        let before = Counters {
+            wall_ms: 0,
+            monotonic_ms: 0,
+            operations: [counts; OPERATION_COUNT],
+            journal_records: 0,
+            journal_syncs: 0,
+            sync_histogram: [5; _],
             disk_free_bytes: Some(10_000_000),
+            disk_reclaimable_bytes: 0,
         };
-        let mut counts_by_operation = before.counts_by_operation;
+        let mut operations = before.operations;
         (
-            counts_by_operation[0].status_classes[1],
-            counts_by_operation[0].status_classes[3],
-            counts_by_operation[1].status_classes[4],
+            operations[0].status_classes[1],
+            operations[0].status_classes[3],
+            operations[1].status_classes[4],
         ) = (70, 20, 10);
-        counts_by_operation[0].latency_buckets[8] = 89;
-        counts_by_operation[0].latency_buckets[12] = 1;
-        let mut sync_histogram = vec![5; 16];
+        operations[0].latency_buckets[8] = 89;
+        operations[0].latency_buckets[12] = 1;
+        let mut sync_histogram = before.sync_histogram;
         (sync_histogram[2], sync_histogram[7]) = (8, 6);
-        let now = CounterSnapshot {
-            taken_at: taken_at + Duration::from_secs(10),
-            counts_by_operation,
+        let now = Counters {
+            monotonic_ms: 10_000,
+            operations,
             sync_histogram,
             disk_free_bytes: Some(9_000_000),
+            ..before
         };
         let figures = figures_between(&before, &now);
         let expected = [

@@ -8,7 +8,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -16,19 +15,20 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::history::HistoryFile;
+use crate::history::counters::{CounterReader, Counters};
 use crate::latency::percentile_us;
 use ringfort_base::busy::CpuLoad;
 use ringfort_base::limits::METRICS_SAMPLE_INTERVAL;
 use ringfort_base::tasks;
-use ringfort_base::time::{self, WallTime};
+use ringfort_base::time;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
-use ringfort_observe::alarm::detect::SyncDurations;
+use ringfort_observe::alarm::detect;
 use ringfort_proto::diagnostics::dates;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
-use ringfort_runtime::telemetry::{OPERATION_COUNT, ResponseCounts, Telemetry};
+use ringfort_runtime::telemetry::{OPERATION_COUNT, ResponseCounts};
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_store::partition::open::DiskStore;
 
@@ -54,22 +54,6 @@ const TASK_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// If the disk would take longer than this to fill, the forecast is `Steady`.
 const FORECAST_HORIZON: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-
-/// All counters at one instant.
-#[derive(Debug, Clone)]
-pub struct Counters {
-    /// The wall-clock time, which is used for display.
-    pub wall_ms: u64,
-    /// The monotonic time in milliseconds since the node's start. Rates are computed from this
-    /// time.
-    pub monotonic_ms: u64,
-    pub operations: [ResponseCounts; OPERATION_COUNT],
-    /// The number of records written to the journal.
-    pub journal_records: u64,
-    pub journal_syncs: u64,
-    /// Free disk space in bytes, if known.
-    pub disk_free_bytes: Option<u64>,
-}
 
 /// The requests of one operation (such as get or put) between two instants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,7 +96,10 @@ impl Sample {
             operations,
             journal_records: to.journal_records.saturating_sub(from.journal_records),
             journal_syncs: to.journal_syncs.saturating_sub(from.journal_syncs),
-            disk_free_bytes: to.disk_free_bytes,
+            // If the reclaimable backups counted as used, each backup would distort the forecast.
+            disk_free_bytes: to
+                .disk_free_bytes
+                .map(|free_bytes| free_bytes + to.disk_reclaimable_bytes),
         }
     }
 
@@ -492,13 +479,12 @@ pub struct Sampler {
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
     store: Arc<DiskStore>,
-    telemetry: Arc<Telemetry>,
+    counter_reader: CounterReader,
     handoff: Arc<Handoff>,
     repair: Arc<Repair>,
     sample_buffers: Arc<HistoryFile<SampleBuffers>>,
     sample_counter: watch::Sender<u64>,
     cpu_load: Mutex<CpuLoad>,
-    sync_durations: Mutex<SyncDurations>,
 }
 
 impl Sampler {
@@ -507,13 +493,12 @@ impl Sampler {
             cluster: runtime.cluster.clone(),
             disk: runtime.disk.clone(),
             store: runtime.store.clone(),
-            telemetry: runtime.telemetry.clone(),
+            counter_reader: CounterReader::new(runtime),
             handoff,
             repair,
             sample_buffers: HistoryFile::open(runtime.disk.dir(), "history"),
             sample_counter: watch::Sender::default(),
             cpu_load: Mutex::default(),
-            sync_durations: Mutex::default(),
         }
     }
 
@@ -521,6 +506,15 @@ impl Sampler {
         self.sample_buffers
             .lock()
             .forecast(self.disk.reserve_bytes())
+    }
+
+    /// Returns the 99th percentile of the last minute's disk sync durations, or `None` if it is
+    /// below the alarm threshold.
+    pub(crate) fn slow_sync_p99_ms(&self) -> Option<u64> {
+        let sample_buffers = self.sample_buffers.lock();
+        let oldest = sample_buffers.recent_counters.front()?;
+        let newest = sample_buffers.recent_counters.back()?;
+        detect::sync_p99_ms_if_slow(&newest.sync_histogram_since(oldest))
     }
 
     pub fn history(&self, range: Range) -> ChartHistory {
@@ -536,25 +530,6 @@ impl Sampler {
     /// A counter that increases with every sample, so that live views know when to refresh.
     pub fn sample_counter(&self) -> watch::Receiver<u64> {
         self.sample_counter.subscribe()
-    }
-
-    fn counters(&self) -> Counters {
-        let stats = self.store.journal().stats();
-        Counters {
-            wall_ms: WallTime::now().as_millis(),
-            monotonic_ms: time::millis(
-                time::mono().saturating_duration_since(self.cluster.started_at),
-            ),
-            operations: self.telemetry.counts(),
-            journal_records: stats.records.load(Ordering::Relaxed),
-            journal_syncs: stats.groups.load(Ordering::Relaxed),
-            // The automatic local backups count as free space, because the node deletes them when
-            // it needs room. If they counted as used, each backup would distort the forecast.
-            disk_free_bytes: self
-                .disk
-                .space()
-                .map(|space| space.free_bytes + self.disk.reclaimable_bytes()),
-        }
     }
 }
 
@@ -580,7 +555,7 @@ impl Worker<SamplingTimes> for Sampler {
             tasks::record_sample();
         }
 
-        let counters = self.counters();
+        let counters = self.counter_reader.read();
         self.sample_buffers.lock().record_counters(counters);
         self.publish_load_report();
         self.sample_counter.send_modify(|count| *count += 1);

@@ -25,8 +25,6 @@ const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(256);
 /// The minimum number of syncs in the last minute for a slow-disk alarm. With very few syncs, a
 /// single slow one would determine the percentile.
 const SYNC_COUNT_MIN: u64 = 20;
-/// The number of sync histogram samples that span one minute.
-const SYNC_WINDOW_SAMPLES: usize = 13;
 /// The interval between samples of the number of major page faults.
 const FAULT_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// A page fault rate is reported only if it lasts for this many consecutive sample intervals.
@@ -68,40 +66,13 @@ pub fn sync_bucket(duration_ms: u64) -> usize {
     bit_length.min(SYNC_BUCKET_COUNT - 1)
 }
 
-/// Tracks the durations of the disk syncs of the last minute.
-#[derive(Debug, Clone, Default)]
-pub struct SyncDurations {
-    samples: VecDeque<[u64; SYNC_BUCKET_COUNT]>,
-}
-
-impl SyncDurations {
-    /// Records a sample of the cumulative histogram, which counts all syncs since the process
-    /// started.
-    pub fn record(&mut self, counts: [u64; SYNC_BUCKET_COUNT]) {
-        if self.samples.len() >= SYNC_WINDOW_SAMPLES {
-            self.samples.pop_front();
-        }
-        self.samples.push_back(counts);
+/// The 99th percentile of the sync histogram `counts`, if it exceeds `SLOW_SYNC_THRESHOLD`. The
+/// histogram should cover one minute.
+pub fn sync_p99_ms_if_slow(counts: &[u64]) -> Option<u64> {
+    if counts.iter().sum::<u64>() < SYNC_COUNT_MIN {
+        return None;
     }
-
-    /// The 99th percentile of the last minute's sync durations, if it exceeds
-    /// `SLOW_SYNC_THRESHOLD`.
-    pub fn p99_ms_if_slow(&self) -> Option<u64> {
-        let oldest_sample = self.samples.front()?;
-        let newest_sample = self.samples.back()?;
-
-        let counts: Vec<u64> = newest_sample
-            .iter()
-            .zip(oldest_sample)
-            .map(|(count_now, count_before)| count_now.saturating_sub(*count_before))
-            .collect();
-
-        let sync_count: u64 = counts.iter().sum();
-        if sync_count < SYNC_COUNT_MIN {
-            return None;
-        }
-        sync_p99_ms(&counts).filter(|p99_ms| *p99_ms > millis(SLOW_SYNC_THRESHOLD))
-    }
+    sync_p99_ms(counts).filter(|p99_ms| *p99_ms > millis(SLOW_SYNC_THRESHOLD))
 }
 
 /// The 99th percentile of the sync histogram `counts`, rounded up to its bucket's upper bound.

@@ -2,8 +2,8 @@
 //! finding is a problem that a check has detected. The board turns a lasting finding into an alarm.
 
 use super::detect::{
-    CpuThrottling, PageFaults, RefusedThreads, SYNC_BUCKET_COUNT, SchedulingDelays, SyncDurations,
-    TransferStall, skewed_clocks, sync_bucket,
+    CpuThrottling, PageFaults, RefusedThreads, SYNC_BUCKET_COUNT, SchedulingDelays, TransferStall,
+    skewed_clocks, sync_bucket, sync_p99_ms_if_slow,
 };
 use super::{ALL_CODES, AlarmBoard, Code, Finding, Moment, Severity, Subject};
 use ringfort_base::id::NodeId;
@@ -229,16 +229,10 @@ fn a_disk_is_slow_if_enough_syncs_have_a_high_99th_percentile() {
         [0, 1, 3, 4, u64::MAX].map(sync_bucket),
         [0, 1, 2, 3, SYNC_BUCKET_COUNT - 1]
     );
-    let counts = |fast_count: u64, slow_count: u64| {
+    let slow_p99_ms = |fast_count: u64, slow_count: u64| {
         let mut counts = [0; SYNC_BUCKET_COUNT];
         (counts[sync_bucket(3)], counts[sync_bucket(900)]) = (fast_count, slow_count);
-        counts
-    };
-    let slow_p99_ms = |fast_count: u64, slow_count: u64| {
-        let mut syncs = SyncDurations::default();
-        syncs.record(counts(5, 5));
-        syncs.record(counts(5 + fast_count, 5 + slow_count));
-        syncs.p99_ms_if_slow()
+        sync_p99_ms_if_slow(&counts)
     };
     assert_eq!(
         (slow_p99_ms(500, 0), slow_p99_ms(999, 9), slow_p99_ms(0, 3)),

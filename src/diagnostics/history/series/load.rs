@@ -2,8 +2,6 @@
 //! report has the request rate, the disk space, the CPU load, the progress of incoming handoffs,
 //! and digests for comparing replicas.
 
-use std::sync::atomic::Ordering;
-
 use crate::history::series::{Range, Sampler};
 use ringfort_base::limits::METRICS_SAMPLE_INTERVAL;
 use ringfort_base::time::WallTime;
@@ -48,14 +46,6 @@ impl Sampler {
             digests,
             wall_ms: WallTime::now().as_millis(),
         });
-
-        let sync_histogram = &self.store.journal().stats().duration_histogram;
-        let sync_counts = std::array::from_fn(|bucket| {
-            sync_histogram
-                .get(bucket)
-                .map_or(0, |count| count.load(Ordering::Relaxed))
-        });
-        self.sync_durations.lock().record(sync_counts);
     }
 
     fn requests_per_s(&self) -> u32 {
@@ -66,11 +56,5 @@ impl Sampler {
             .checked_div(last_minute.span_ms)
             .unwrap_or(0);
         u32::try_from(rate).unwrap_or(u32::MAX)
-    }
-
-    /// Returns the 99th percentile of the last minute's disk sync durations, or `None` if it is
-    /// below the alarm threshold.
-    pub(crate) fn slow_sync_p99_ms(&self) -> Option<u64> {
-        self.sync_durations.lock().p99_ms_if_slow()
     }
 }

@@ -17,7 +17,9 @@ fn counters_at(uptime_s: u64, telemetry: &Telemetry) -> Counters {
         operations: telemetry.counts(),
         journal_records: uptime_s * 10,
         journal_syncs: uptime_s,
+        sync_histogram: [0; _],
         disk_free_bytes: Some(100_000 * MIB),
+        disk_reclaimable_bytes: 0,
     }
 }
 
