@@ -9,6 +9,12 @@ pub fn doubled_ms(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
     initial_ms.saturating_mul(factor).min(max_ms)
 }
 
+/// Returns the delay that follows `previous_ms`, or `initial_ms` if `previous_ms` is 0. Use this
+/// instead of [`Backoff`] if the caller needs no jitter, or adds its own.
+pub fn next_ms(previous_ms: u64, initial_ms: u64, max_ms: u64) -> u64 {
+    doubled_ms(previous_ms, 1, max_ms).max(initial_ms)
+}
+
 /// Computes the delays between the attempts of one operation that is retried forever.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {

@@ -18,16 +18,16 @@ use tokio::time::{sleep, timeout};
 
 use crate::app_jobs::{AppJob, JobError};
 use crate::tasks::TaskService;
+use ringfort_base::backoff;
 use ringfort_base::limits::{
-    NODE_HEARTBEAT_TIMEOUT_MS, RUNNER_POLL_DELAY_MS_MAX, TASK_FIRST_RETRY_DELAY_MS,
-    TASK_POLL_INTERVAL, TASK_RETRY_AFTER_MAX,
+    NODE_HEARTBEAT_TIMEOUT_MS, RUNNER_POLL_DELAY_MS_MAX, TASK_POLL_INTERVAL, TASK_RETRY_AFTER_MAX,
 };
 use ringfort_base::time;
 use ringfort_net::call::EndpointError;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::LedgerOutcome;
 use ringfort_proto::tasks::schedule::format_tick;
-use ringfort_proto::tasks::scheduler::{Lease, time_limit_note};
+use ringfort_proto::tasks::scheduler::{self, Lease, time_limit_note};
 use ringfort_proto::tasks::state::Tasks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::{LeaseRenewer, LeaseWatch};
@@ -116,7 +116,7 @@ impl TaskService {
     /// Competes with the other nodes for the attempts of a task, for as long as the task has a
     /// `call`.
     async fn compete_for_attempts(self: Arc<Self>, name: String) {
-        let mut backoff = Duration::ZERO;
+        let mut backoff_ms = 0;
         let mut holder = self.new_holder(None);
         while !self.is_stopping() && self.callable_definition(&name).is_some() {
             if self.is_on_hold(&name) {
@@ -167,15 +167,16 @@ impl TaskService {
 
             // Back off after a failure, so that another node takes the next attempt and calls its
             // own instance of the program.
-            backoff = match outcome {
-                None | Some(LedgerOutcome::Ok) => Duration::ZERO,
-                Some(LedgerOutcome::Missed) => {
-                    (backoff * 2).clamp(HEARTBEAT_INTERVAL, CONNECT_BACKOFF_MAX)
-                }
+            backoff_ms = match outcome {
+                None | Some(LedgerOutcome::Ok) => 0,
+                Some(LedgerOutcome::Missed) => backoff::next_ms(
+                    backoff_ms,
+                    time::millis(HEARTBEAT_INTERVAL),
+                    time::millis(CONNECT_BACKOFF_MAX),
+                ),
                 Some(_) => {
-                    Duration::from_millis(
-                        TASK_FIRST_RETRY_DELAY_MS << lease.attempt_number.saturating_sub(1),
-                    ) + HEARTBEAT_INTERVAL / 2
+                    scheduler::retry_delay_ms(lease.attempt_number)
+                        + time::millis(HEARTBEAT_INTERVAL / 2)
                 }
             };
             let is_run_over = |tasks: &Tasks| {
@@ -186,13 +187,13 @@ impl TaskService {
                     .is_none_or(|run| run.tick_ms != lease.tick_ms)
             };
             if timeout(
-                backoff,
+                Duration::from_millis(backoff_ms),
                 self.dispatcher_for_task(&name).wait_until(is_run_over),
             )
             .await
             .is_ok()
             {
-                backoff = Duration::ZERO;
+                backoff_ms = 0;
             }
         }
     }

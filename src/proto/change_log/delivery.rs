@@ -3,6 +3,7 @@
 //! most one batch is in flight.
 
 use super::progress::DeliveryOutcome;
+use ringfort_base::backoff;
 
 const FIRST_BACKOFF_MS: u64 = 250;
 const BACKOFF_MS_MAX: u64 = 30_000;
@@ -91,7 +92,7 @@ impl<E> Delivery<E> {
 
         self.backoff_ms = match response {
             ReceiverResponse::Failed | ReceiverResponse::Unavailable => {
-                (self.backoff_ms * 2).clamp(FIRST_BACKOFF_MS, BACKOFF_MS_MAX)
+                backoff::next_ms(self.backoff_ms, FIRST_BACKOFF_MS, BACKOFF_MS_MAX)
             }
             ReceiverResponse::Accepted | ReceiverResponse::Rejected => 0,
         };

@@ -31,6 +31,7 @@ use crate::cluster::member::identity::SwimIdentity;
 use crate::cluster::member::message::{Goodbye, GossipRecord, IgnoreReason, StatusReport};
 use crate::cluster::member::view::{ConnectionState, PeerState, Status, ViewInputs};
 use crate::cluster::time::ClockReportFilter;
+use ringfort_base::backoff;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{QUEUED_MEMBER_MESSAGES_MAX, SWIM_PACKET_BYTES_MAX};
 use ringfort_base::time::millis;
@@ -583,7 +584,7 @@ impl Membership {
                 peer.next_announce_ms =
                     now_ms.saturating_add(jitter(&mut self.rng, peer.announce_backoff_ms).max(1));
                 peer.announce_backoff_ms =
-                    (peer.announce_backoff_ms * 2).min(millis(ANNOUNCE_BACKOFF_MAX));
+                    backoff::doubled_ms(peer.announce_backoff_ms, 1, millis(ANNOUNCE_BACKOFF_MAX));
                 due_nodes.push(*node);
             }
         }

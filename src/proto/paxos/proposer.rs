@@ -20,6 +20,7 @@ use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::Owners;
 use crate::kv::strong::cell::{Ballot, Cell, CellState};
 use crate::mutant::Mutant;
+use ringfort_base::backoff;
 use ringfort_base::id::NodeId;
 
 /// The most requests in one proposal. The driver reserves this many dots (write ids) per proposal.
@@ -487,7 +488,11 @@ impl<T> Proposer<T> {
         for queued in &mut self.queue {
             queued.proposed_outcome = None;
         }
-        let pause_max_ms = (base_pause_ms << self.consecutive_failures.min(6)).min(PAUSE_MS_MAX);
+        let pause_max_ms = backoff::doubled_ms(
+            base_pause_ms,
+            self.consecutive_failures.min(6),
+            PAUSE_MS_MAX,
+        );
         self.phase_end_ms =
             Some(now_ms + pseudo_random(ballot, BATCH_REQUESTS_MAX) % (pause_max_ms + 1));
         self.consecutive_failures += 1;

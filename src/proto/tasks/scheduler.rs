@@ -28,6 +28,7 @@ use crate::tasks::ledger::{LedgerOutcome, RunResult, TaskAttempt};
 use crate::tasks::program::{AttemptHolder, Program, ProgramSession, ProgramTable};
 use crate::tasks::schedule::Ticks;
 use crate::tasks::state::{Decision, Leader, Run, Task, TaskChange, TaskCommand, Tasks};
+use ringfort_base::backoff;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{
     HEARTBEAT_TIMEOUT_MS_DEFAULT, RUNNER_POLL_DELAY_MS_MAX, TASK_FIRST_RETRY_DELAY_MS,
@@ -45,6 +46,12 @@ const LEADER_GAP_MS_MAX: u64 = 1500;
 /// When the holder of a continuous task times out, a standby program has this long to take over.
 /// After that, the attempt is recorded as expired.
 const TAKEOVER_GRACE_MS: u64 = 1000;
+
+/// The delay between the failed attempt `attempt_number`, counted from 1, and the next attempt.
+pub fn retry_delay_ms(attempt_number: u32) -> u64 {
+    let doublings = attempt_number.saturating_sub(1);
+    backoff::doubled_ms(TASK_FIRST_RETRY_DELAY_MS, doublings, u64::MAX)
+}
 
 /// A node's request to the scheduler. It is encoded by variant index, so add variants only at the
 /// end.
@@ -654,9 +661,8 @@ impl TaskTimers {
                 let failed_attempt = last_attempt
                     .as_ref()
                     .filter(|ended_attempt| ended_attempt.fence == task.fence);
-                let backoff_ms = failed_attempt.map_or(0, |ended_attempt| {
-                    TASK_FIRST_RETRY_DELAY_MS << ended_attempt.number.saturating_sub(1)
-                });
+                let backoff_ms =
+                    failed_attempt.map_or(0, |ended_attempt| retry_delay_ms(ended_attempt.number));
                 (
                     (self.phase_since_ms + backoff_ms).saturating_sub(now.monotonic_ms),
                     Decision::NextAttempt { holder },
