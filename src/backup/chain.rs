@@ -345,19 +345,26 @@ impl Backups {
     /// Takes a snapshot. If too many nodes are down, the error names a bucket without a read
     /// quorum.
     async fn take_chain_snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
-        self.kv.take_snapshot().await.map_err(|error| {
-            let view = self.control.view();
-            let live_nodes = Vec::from_iter(self.cluster.live_nodes());
-            let mut buckets = view.state.visible_buckets();
-            match buckets
-                .find(|(_, bucket)| view.check_read_quorums(bucket.id, &live_nodes).is_err())
-            {
-                Some((name, _)) => NodeError::Unprocessable(format!(
-                    "too few of the machines that store bucket `{name}` are up"
-                )),
-                None => error,
-            }
-        })
+        let unread_buckets = plan::unread_buckets(&self.control.state(), self.excluded_buckets());
+        self.kv
+            .take_snapshot(&unread_buckets)
+            .await
+            .map_err(|error| {
+                let view = self.control.view();
+                let live_nodes = Vec::from_iter(self.cluster.live_nodes());
+                let mut buckets = view
+                    .state
+                    .visible_buckets()
+                    .filter(|(name, _)| !unread_buckets.contains(*name));
+                match buckets
+                    .find(|(_, bucket)| view.check_read_quorums(bucket.id, &live_nodes).is_err())
+                {
+                    Some((name, _)) => NodeError::Unprocessable(format!(
+                        "too few of the machines that store bucket `{name}` are up"
+                    )),
+                    None => error,
+                }
+            })
     }
 
     /// Makes a chain the active one of its destination, once `store_checksum` has stored the

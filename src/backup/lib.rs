@@ -305,7 +305,10 @@ impl Backups {
     }
 
     /// Takes a snapshot if the cluster has an app or a queue. Other clusters need none.
-    async fn take_snapshot_if_needed(&self) -> Result<Option<Arc<Snapshot>>, NodeError> {
+    async fn take_snapshot_if_needed(
+        &self,
+        excluded_buckets: &BTreeSet<String>,
+    ) -> Result<Option<Arc<Snapshot>>, NodeError> {
         let state = self.control.state();
         let has_queue = state
             .visible_buckets()
@@ -314,7 +317,8 @@ impl Backups {
             return Ok(None);
         }
 
-        self.kv.take_snapshot().await.map(Some)
+        let unread_buckets = plan::unread_buckets(&state, excluded_buckets.clone());
+        self.kv.take_snapshot(&unread_buckets).await.map(Some)
     }
 
     /// Spawns the task that writes the backup, and returns its unencrypted output.
@@ -338,7 +342,7 @@ impl Backups {
             Some(chain) => (chain.base_time.at_ms, Some(Arc::clone(&chain.snapshot))),
             None => (
                 self.cluster.earliest_time_ms(),
-                Box::pin(self.take_snapshot_if_needed()).await?,
+                Box::pin(self.take_snapshot_if_needed(&excluded_buckets)).await?,
             ),
         };
         let view = snapshot.as_ref().map_or_else(

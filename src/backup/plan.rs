@@ -95,6 +95,16 @@ pub(super) fn select_buckets(
     planned_buckets
 }
 
+/// The excluded buckets of which a backup reads nothing. A bucket that feeds a sink is not among
+/// them, because its undelivered changes are saved even if its values are not.
+pub(super) fn unread_buckets(
+    state: &State,
+    mut excluded_buckets: BTreeSet<String>,
+) -> BTreeSet<String> {
+    excluded_buckets.retain(|name| state.change_log_id(name).is_none());
+    excluded_buckets
+}
+
 /// Whether there is data to back up: any document in the cluster, or any key in this node's
 /// partitions.
 pub(super) fn has_data(state: &State, store: &DiskStore, this_node: NodeId) -> bool {

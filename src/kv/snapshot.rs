@@ -18,6 +18,7 @@ pub mod increment;
 mod listing;
 pub(crate) mod local;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +55,8 @@ pub struct Snapshot {
     pub view: Arc<View>,
     /// The nodes that hold frozen data.
     pub(crate) nodes: Vec<NodeId>,
+    /// The buckets that will not be read, and so need no read quorum among `nodes`.
+    unread_buckets: BTreeSet<String>,
     /// Dropping this sender makes the keep-alive task release the snapshot.
     _drop_signal: oneshot::Sender<()>,
 }
@@ -66,16 +69,25 @@ fn is_same_configuration(before: &State, after: &State) -> bool {
         && before.sections.app.revision == after.sections.app.revision
 }
 
-fn check_read_quorums(view: &View, nodes: &[NodeId]) -> Result<(), NodeError> {
+fn check_read_quorums(
+    view: &View,
+    nodes: &[NodeId],
+    unread_buckets: &BTreeSet<String>,
+) -> Result<(), NodeError> {
     view.state
         .visible_buckets()
+        .filter(|(name, _)| !unread_buckets.contains(*name))
         .try_for_each(|(_, bucket)| view.check_read_quorums(bucket.id, nodes))
 }
 
 impl Keys {
-    /// Takes a snapshot. Fails at once if the live nodes do not form a read quorum. After any other
-    /// failure, retries until [`OPERATION_BUDGET`] has elapsed.
-    pub async fn take_snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
+    /// Takes a snapshot. Fails at once if the live nodes do not form a read quorum of every bucket
+    /// except `unread_buckets`. After any other failure, retries until [`OPERATION_BUDGET`] has
+    /// elapsed.
+    pub async fn take_snapshot(
+        &self,
+        unread_buckets: &BTreeSet<String>,
+    ) -> Result<Arc<Snapshot>, NodeError> {
         let started_at = time::mono();
         loop {
             let view = self.view();
@@ -86,17 +98,17 @@ impl Keys {
                 .copied()
                 .filter(|node| view.state.member(*node).is_some());
             let nodes: Vec<_> = members.filter(|node| self.0.cluster.is_up(*node)).collect();
-            check_read_quorums(&view, &nodes)?;
+            check_read_quorums(&view, &nodes, unread_buckets)?;
 
             // A hung node would prolong the pause of all others, so do without it if possible.
             let mut responsive_nodes = nodes.clone();
             responsive_nodes.retain(|node| !self.0.cluster.is_unresponsive(*node));
-            let nodes = match check_read_quorums(&view, &responsive_nodes) {
+            let nodes = match check_read_quorums(&view, &responsive_nodes, unread_buckets) {
                 Ok(()) => responsive_nodes,
                 Err(_) => nodes,
             };
 
-            match self.try_snapshot(&view, nodes).await {
+            match self.try_snapshot(&view, nodes, unread_buckets).await {
                 Err(_) if started_at.elapsed() < OPERATION_BUDGET => sleep(RETRY_DELAY).await,
                 outcome => return outcome.map(Arc::new),
             }
@@ -107,6 +119,7 @@ impl Keys {
         &self,
         initial_view: &View,
         live_nodes: Vec<NodeId>,
+        unread_buckets: &BTreeSet<String>,
     ) -> Result<Snapshot, NodeError> {
         let snapshot_id = random_u64();
         let (drop_signal, drop_receiver) = oneshot::channel();
@@ -139,7 +152,7 @@ impl Keys {
                 .iter()
                 .any(|(resumed_node, _)| resumed_node == node)
         });
-        check_read_quorums(initial_view, &nodes)?;
+        check_read_quorums(initial_view, &nodes, unread_buckets)?;
 
         // Catch up with the newest configuration among the frozen nodes. One of them may have acted
         // on a change that this node has not seen yet.
@@ -165,6 +178,7 @@ impl Keys {
             id: snapshot_id,
             view,
             nodes,
+            unread_buckets: unread_buckets.clone(),
             _drop_signal: drop_signal,
         })
     }

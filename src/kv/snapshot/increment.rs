@@ -146,7 +146,11 @@ impl Increment {
         }
 
         let remaining_nodes: Vec<_> = self.nodes.keys().copied().collect();
-        super::check_read_quorums(&self.snapshot.view, &remaining_nodes)
+        super::check_read_quorums(
+            &self.snapshot.view,
+            &remaining_nodes,
+            &self.snapshot.unread_buckets,
+        )
     }
 
     /// Makes one attempt at `next_batch`. After an error, the caller can leave out the failed nodes
