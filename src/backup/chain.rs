@@ -459,6 +459,9 @@ impl Backups {
             {
                 reason
             }
+            None if chain.writer == local_node && chain.waits_for_clock(now_ms) => {
+                "the clock was set back, and the next one must be later".to_owned()
+            }
             None if chain.writer == local_node && age > interval + STALL_THRESHOLD => {
                 "the next one has not finished".to_owned()
             }
@@ -488,6 +491,7 @@ impl Backups {
             active_chain.is_some_and(|(id, chain, _)| {
                 let conditions = self.conditions(id, chain);
                 !conditions.is_writer_failing
+                    && !chain.waits_for_clock(conditions.now_ms)
                     && (conditions.is_writer_up || destination == Destination::S3)
             })
         };

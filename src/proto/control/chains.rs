@@ -17,7 +17,7 @@ use crate::applied::Applied;
 use crate::control::State;
 use crate::kv::increment::{Cursor, Position};
 use crate::refusal::{Reason, Refused};
-use history::Damage;
+use history::{CLOCK_SETBACK_MIN, Damage};
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::time::millis;
 
@@ -199,6 +199,12 @@ impl Chain {
         } else {
             ChainStep::Wait
         }
+    }
+
+    /// Whether the clock was set back, so that the next increment must wait until the clock has
+    /// passed the chain's time.
+    pub fn waits_for_clock(&self, now_ms: u64) -> bool {
+        self.current_at_ms > now_ms + millis(CLOCK_SETBACK_MIN)
     }
 
     /// Whether this node should replace the chain with a new base ahead of schedule. That is so if:

@@ -20,9 +20,8 @@ const SEGMENTS_MAX: usize = 512;
 const DAMAGED_CHAINS_MAX: usize = 16;
 /// An increment that is this late still leaves no hole between two segments.
 const INCREMENT_DELAY_MAX: Duration = Duration::from_secs(15);
-/// If a new chain begins more than this long before the end of a recorded segment, the clock has
-/// been set back.
-const CLOCK_SETBACK_MIN: Duration = Duration::from_secs(30);
+/// If the clock is more than this long before a time that a chain has saved, it has been set back.
+pub(super) const CLOCK_SETBACK_MIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChainHistory {
