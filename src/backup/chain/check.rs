@@ -49,8 +49,11 @@ impl Backups {
             .flat_map(|it| &it.damage)
             .max_by_key(|it| it.found_at_ms)?;
 
-        let age_ms = self.cluster.latest_time_ms().abs_diff(damage.found_at_ms);
-        (age_ms < time::millis(ALARM_DURATION)).then(|| damage.description.clone())
+        self.is_recent(damage).then(|| damage.description.clone())
+    }
+
+    fn is_recent(&self, damage: &Damage) -> bool {
+        self.cluster.latest_time_ms().abs_diff(damage.found_at_ms) < time::millis(ALARM_DURATION)
     }
 
     /// Raises the alarm, and ends the damaged chain if it is active.
@@ -94,6 +97,38 @@ impl Backups {
         .await
     }
 
+    /// Reads the recently damaged increments again, to clear the alarm soon after an admin has put
+    /// them back. A damaged base is too large for that, and waits for the next full check.
+    async fn recheck_damaged_increments(
+        self: &Arc<Self>,
+        destination: Destination,
+        state: &State,
+    ) -> Result<(), NodeError> {
+        let Some(history) = state.sections.backup_histories.get(&destination) else {
+            return Ok(());
+        };
+        let is_due = |damage: &Damage| damage.intact_until_ms > 0 && self.is_recent(damage);
+        if !history.damage.iter().any(is_due) {
+            return Ok(());
+        }
+
+        for base in self.own_bases(destination).await? {
+            let name = &base.file.name;
+            if let Some(damage) = history.damage_of(name).filter(|it| is_due(it))
+                && let Some(newest_ms) = history.newest_file_until(name, u64::MAX)
+                && let Some(chain) = self.list_chain(&base).await?
+                && let Ok(files) = base.files_for(&chain, newest_ms)
+                && self
+                    .first_damaged_file(&base, &files, damage.intact_until_ms)
+                    .await?
+                    .is_none()
+            {
+                self.report_intact(&base, newest_ms).await?;
+            }
+        }
+        Ok(())
+    }
+
     async fn check_destination(
         self: &Arc<Self>,
         destination: Destination,
@@ -106,14 +141,14 @@ impl Backups {
             .map(|(_, _, tip)| tip);
 
         let interval = self.configuration.current().backup_interval;
-        let (period, allows_full_check) = match destination {
+        let (period, checks_old_chains) = match destination {
             Destination::Directory => (interval, true),
             Destination::S3 => (interval * S3_INTERVALS_PER_FULL_CHECK, own_tip.is_some()),
         };
         let now_ms = self.cluster.latest_time_ms();
         let period_of = |at_ms: u64| at_ms.checked_div(time::millis(period));
         let is_full_check =
-            allows_full_check && period_of(now_ms) != period_of(checked.last_round_ms);
+            checks_old_chains && period_of(now_ms) != period_of(checked.last_round_ms);
 
         if own_tip.is_some_and(|tip| {
             checked
@@ -151,6 +186,9 @@ impl Backups {
                 self.check_for_lost_bases(destination, &state, &bases)
                     .await?;
             }
+        }
+        if checks_old_chains && !is_full_check {
+            self.recheck_damaged_increments(destination, &state).await?;
         }
         checked.last_round_ms = now_ms;
         Ok(())
