@@ -94,6 +94,10 @@ pub struct RestoreReport {
     /// external server until it is promoted with `POST /v1/promote`.
     #[serde(default)]
     pub is_copy: bool,
+    /// For each replaced bucket that an increment has saved, the time to restore it to in order to
+    /// undo this restore.
+    #[serde(default)]
+    pub undo_times: BTreeMap<String, String>,
 }
 
 impl RestoreReport {
@@ -477,9 +481,7 @@ impl Restore {
 
         lock.wait_until_replaced_bucket_closed().await?;
         if let Some(name) = &lock.replaced_bucket {
-            report
-                .notes
-                .extend(backups.save_before_replacing(name).await);
+            backups.save_before_replacing(name, report).await;
         }
 
         // Two steps must come before any setting, task or value is restored. First, promote the

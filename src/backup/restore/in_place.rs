@@ -128,15 +128,27 @@ pub(super) fn inherited_min_timestamp_ms(state: &State, name: &str) -> Option<u6
 
 impl Backups {
     /// Saves the bucket `name` in an incremental backup. The bucket must already be closed to
-    /// clients. Returns a note on how to undo its replacement, or `None` if incremental backups are
-    /// off or exclude this bucket.
+    /// clients. Adds to `report` how to undo its replacement, unless incremental backups are off or
+    /// exclude this bucket.
     ///
-    /// If saving fails, the note says so and the restore continues, because the bucket may be
+    /// If saving fails, the report says so and the restore continues, because the bucket may be
     /// unreadable.
-    pub(super) async fn save_before_replacing(&self, name: &str) -> Option<String> {
+    pub(super) async fn save_before_replacing(&self, name: &str, report: &mut RestoreReport) {
         if self.excluded_buckets().contains(name) {
-            return None;
+            return;
         }
+
+        let at = match self.save_increment_now().await {
+            Ok(Some(at_ms)) => time::rfc3339(at_ms),
+            Ok(None) => return,
+            Err(error) => {
+                report.notes.push(format!(
+                    "the last writes to `{name}` before this restore are in no increment: {}",
+                    message::cause(&error)
+                ));
+                return;
+            }
+        };
 
         let key_option = if self.configuration.current().backup_keys.is_empty() {
             ""
@@ -148,16 +160,10 @@ impl Backups {
             state.holds_app_objects(name) && state.any_bucket_writable_by_objects().is_some();
         let hold_option = if needs_held_app { " --hold-app" } else { "" };
 
-        Some(match self.save_increment_now().await.transpose()? {
-            Ok(at_ms) => format!(
-                "to undo this, run `ringfort restore --at {} --bucket {name} --replace{hold_option}{key_option}`",
-                time::rfc3339(at_ms)
-            ),
-            Err(error) => format!(
-                "the last writes to `{name}` before this restore are in no increment: {}",
-                message::cause(&error)
-            ),
-        })
+        report.notes.push(format!(
+            "to undo this, run `ringfort restore --at {at} --bucket {name} --replace{hold_option}{key_option}`"
+        ));
+        report.undo_times.insert(name.to_owned(), at);
     }
 }
 

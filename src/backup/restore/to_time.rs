@@ -361,6 +361,7 @@ impl RestoreReport {
             kept,
             mut notes,
             is_copy,
+            undo_times,
         } = other;
         notes.retain(|note| !self.notes.contains(note));
 
@@ -373,6 +374,7 @@ impl RestoreReport {
         self.kept.extend(kept);
         self.notes.extend(notes);
         self.is_copy = is_copy;
+        self.undo_times.extend(undo_times);
     }
 }
 

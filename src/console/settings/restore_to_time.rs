@@ -62,13 +62,16 @@ pub fn url_before(entry: &EntryView, state: &ControlState) -> Option<String> {
         _ => return None,
     };
     let at = time::rfc3339(time::parse_rfc3339(&entry.at)?.saturating_sub(TIMELINE_MARGIN_MS));
-    (!buckets.is_empty()).then(|| {
-        format!(
-            "{PATH}?at={}&buckets={}",
-            show::escaped(&at),
-            show::escaped(&buckets)
-        )
-    })
+    (!buckets.is_empty()).then(|| prefilled_url(&at, &buckets))
+}
+
+/// Returns the URL of this page, prefilled with a time and a comma-separated list of buckets.
+pub fn prefilled_url(at: &str, buckets: &str) -> String {
+    format!(
+        "{PATH}?at={}&buckets={}",
+        show::escaped(at),
+        show::escaped(buckets)
+    )
 }
 
 /// Parses the form that previews a restore, or the form that starts it. Returns `None` if no time
