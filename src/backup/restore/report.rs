@@ -123,39 +123,36 @@ impl Restore {
 /// secrets it omitted, so they are inferred from related settings. For example, a saved `mail_user`
 /// implies a `mail_password`.
 fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
-    let saved_hub_setting = ["hub_bundles", "check_in_every"]
-        .into_iter()
-        .find(|key| settings.contains_key(*key));
-    let implied_secrets = [
+    /// For each secret: the saved settings that imply it, its own setting, and its name in the note.
+    const IMPLIED_SECRETS: [(&[&str], Option<&str>, &str); 6] = [
         (
-            saved_hub_setting.unwrap_or("support_key"),
+            &["hub_bundles", "check_in_every", "support_key"],
+            Some("hub_url"),
             "`hub_url` (and `update_window`)",
         ),
-        ("mail_user", "`mail_password`"),
-        ("oidc_client", "`oidc_secret`"),
-        ("backup_s3_access_key", "`backup_s3_secret`"),
+        (&["mail_user"], Some("mail_password"), "`mail_password`"),
+        (&["oidc_client"], Some("oidc_secret"), "`oidc_secret`"),
         (
-            if settings.contains_key("may_call") {
-                "may_call"
-            } else {
-                "backup_s3_url"
-            },
-            "a `call_proxy` with a login",
+            &["backup_s3_access_key"],
+            Some("backup_s3_secret"),
+            "`backup_s3_secret`",
         ),
-        ("may_call", "and the secrets of sinks and sources"),
+        (
+            &["may_call", "backup_s3_url"],
+            Some("call_proxy"),
+            "`call_proxy` if it had a login",
+        ),
+        (&["may_call"], None, "and the secrets of sinks and sources"),
     ];
 
-    let is_secret_set = |secret: &str| {
-        state
-            .sections
-            .settings
-            .contains_key(secret.trim_matches('`'))
-    };
-    let missing_secrets: Vec<_> = implied_secrets
-        .into_iter()
-        .filter(|(key, secret)| settings.contains_key(*key) && !is_secret_set(secret))
-        .map(|(_, secret)| secret)
-        .collect();
+    let mut missing_secrets = Vec::new();
+    for (implying_keys, secret_key, name) in IMPLIED_SECRETS {
+        let is_implied = implying_keys.iter().any(|key| settings.contains_key(*key));
+        let is_set = secret_key.is_some_and(|key| state.sections.settings.contains_key(key));
+        if is_implied && !is_set {
+            missing_secrets.push(name);
+        }
+    }
     (!missing_secrets.is_empty()).then(|| {
         format!(
             "a backup has no secrets for other servers; set those that you use again: {}",
