@@ -581,6 +581,8 @@ impl Backups {
             let details: String = notes.iter().map(|note| format!("; {note}")).collect();
             let advice = if state.level() < FormatLevel::FOUR {
                 "increments begin at format level 4 (`ringfort update raise`)"
+            } else if has_other_clusters && origin.cluster.is_some() {
+                "`ringfort backups` shows the times that can be restored, with the full id of each cluster"
             } else if has_other_clusters {
                 "`ringfort backups` shows the times that can be restored; those of another cluster need `--cluster`"
             } else {
