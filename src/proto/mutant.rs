@@ -199,6 +199,8 @@ pub enum Mutant {
     /// A backup's cursor advances past a write that is on too few owners, so that a later read
     /// quorum may miss it.
     PassAnUnreplicatedCopy,
+    /// An incremental backup omits a repaired copy even if read and write quorums do not overlap.
+    AssumeQuorumsOverlap,
 }
 
 #[cfg(not(feature = "mutants"))]

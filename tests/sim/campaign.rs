@@ -375,7 +375,7 @@ pub const MAP_MUTANTS: [Mutant; 5] = [
 ];
 
 /// Those that only the world of backup increments can catch.
-pub const INCREMENT_MUTANTS: [Mutant; 7] = [
+pub const INCREMENT_MUTANTS: [Mutant; 8] = [
     Mutant::ReuseSequenceNumbers,
     Mutant::TrustAnyPosition,
     Mutant::PurgeAheadOfTheCursor,
@@ -383,6 +383,7 @@ pub const INCREMENT_MUTANTS: [Mutant; 7] = [
     Mutant::MergeAnUnsyncedCopy,
     Mutant::SkipAnyUnlistedKey,
     Mutant::PassAnUnreplicatedCopy,
+    Mutant::AssumeQuorumsOverlap,
 ];
 
 /// Those that only a world with two sites can catch.

@@ -3,7 +3,9 @@
 //! the storage index. Replication is modelled as single steps; the other worlds test it.
 //!
 //! The promise is checked after every base and increment: the backup holds each key at a version
-//! that is at least as new as any that a quorum has ever held.
+//! that is at least as new as any that a quorum has ever held. For the key whose quorums do
+//! not overlap, the promise is weaker: an increment that reads all its owners has a version at least
+//! as new as any that all of them have held.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +16,13 @@ use ringfort_proto::mutant::Mutant;
 
 const STEPS: usize = 3000;
 const NODES: usize = 4;
-const KEYS: usize = 3;
+const KEYS: usize = 4;
 /// Each key has three owners, and both quorums are two.
 const QUORUM: usize = 2;
+/// The exception: this key is read from one owner and written to one. It is never handed over,
+/// because the repair of a stale owner is what corrects the backup.
+const WEAK_KEY: usize = KEYS - 1;
+const OWNERS: usize = 3;
 
 /// What happened in some runs, so that a run without its faults does not pass for a proof.
 #[derive(Debug, Clone, Copy, Default)]
@@ -116,7 +122,7 @@ struct Key {
     owners: Vec<usize>,
     /// The node that is about to replace the first owner. It already gets the writes.
     next_owner: Option<usize>,
-    /// The newest version that a quorum has held.
+    /// The newest version that a quorum has held, or for `WEAK_KEY` all owners.
     committed: Option<Version>,
     newest_tombstone: Option<Version>,
 }
@@ -139,6 +145,10 @@ fn id_of(node: usize) -> NodeId {
     NodeId(node as u64)
 }
 
+fn quorum_of(key: usize) -> usize {
+    if key == WEAK_KEY { 1 } else { QUORUM }
+}
+
 fn live_value(version: Option<Version>) -> Option<Version> {
     version.filter(|version| !version.is_tombstone)
 }
@@ -154,7 +164,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>, counts: &mut Counts) -> Result<(),
             ..Node::default()
         }),
         keys: std::array::from_fn(|key| Key {
-            owners: (0..3).map(|offset| (key + offset) % NODES).collect(),
+            owners: (0..OWNERS).map(|offset| (key + offset) % NODES).collect(),
             ..Key::default()
         }),
         last_number: NODES as u64,
@@ -187,6 +197,7 @@ impl World<'_> {
             60..68 => self.recover(node),
             68 => self.lose_disk(node),
             69 => self.nodes[node].old_disk = self.nodes[node].disk.clone(),
+            70..73 if key == WEAK_KEY => {}
             70..73 => self.hand_over(key, node),
             73..80 => self.nodes[node].known_cursor = self.cursor.clone(),
             80..82 => return self.base(),
@@ -199,7 +210,8 @@ impl World<'_> {
                 .map(|node| self.nodes[node].version(key))
                 .collect();
             versions.sort_by(|left, right| right.cmp(left));
-            let held_by_quorum = versions.get(QUORUM - 1).copied().flatten();
+            let holder_count = if key == WEAK_KEY { OWNERS } else { QUORUM };
+            let held_by_quorum = versions.get(holder_count - 1).copied().flatten();
             self.keys[key].committed = self.keys[key].committed.max(held_by_quorum);
         }
         Ok(())
@@ -402,7 +414,7 @@ impl World<'_> {
             self.synced_owners(key)
                 .filter(|node| nodes.contains(node))
                 .count()
-                >= QUORUM
+                >= quorum_of(key)
         };
         (0..KEYS).all(has_quorum).then_some(nodes)
     }
@@ -447,8 +459,14 @@ impl World<'_> {
                 .map(|it| it.node.0 as usize)
                 .collect();
             let merged = self.merged(key, &sources);
-            changed_key.rewind_cursor(&mut cursor, merged.map(|version| version.number), QUORUM);
-            match merged.filter(|version| changed_key.must_be_saved(version.number, true)) {
+            changed_key.rewind_cursor(
+                &mut cursor,
+                merged.map(|version| version.number),
+                quorum_of(key),
+            );
+            match merged
+                .filter(|version| changed_key.must_be_saved(version.number, key != WEAK_KEY))
+            {
                 Some(version) => changes.push((key, version)),
                 None => self.counts.skipped_keys += 1,
             }
@@ -478,13 +496,14 @@ impl World<'_> {
                 .synced_owners(key)
                 .filter(|node| nodes.contains(node))
                 .collect();
-            readers.rotate_left(self.rng.below(3) as usize % QUORUM);
-            self.saved[key] = live_value(self.merged(key, &readers[..QUORUM]));
+            let first_reader = self.rng.below(readers.len() as u64) as usize;
+            readers.rotate_left(first_reader);
+            self.saved[key] = live_value(self.merged(key, &readers[..quorum_of(key)]));
         }
         self.counts.bases += 1;
         self.trace
             .push(format!("base from {nodes:?}: {:?}", self.saved));
-        self.check(&self.saved)
+        self.check(&self.saved, &nodes)
     }
 
     /// An increment is a valid moment even if its writer fails to advance the chain.
@@ -508,11 +527,19 @@ impl World<'_> {
         self.trace.push(format!(
             "increment from {nodes:?}, recorded: {is_recorded}: {changes:?}"
         ));
-        self.check(&saved)
+        self.check(&saved, &nodes)
     }
 
-    fn check(&self, saved: &[Option<Version>; KEYS]) -> Result<(), String> {
+    fn check(&self, saved: &[Option<Version>; KEYS], nodes: &[usize]) -> Result<(), String> {
         for (index, (key, saved)) in self.keys.iter().zip(saved).enumerate() {
+            let reader_count = self
+                .synced_owners(index)
+                .filter(|node| nodes.contains(node))
+                .count();
+            if index == WEAK_KEY && reader_count < OWNERS {
+                continue;
+            }
+
             // A missing key stands for the newest deletion, whether or not that was acknowledged.
             if saved.or(key.newest_tombstone) < key.committed {
                 return Err(format!(

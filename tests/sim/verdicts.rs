@@ -185,6 +185,7 @@ fn every_mutant_is_caught() {
         | Mutant::MergeAnUnsyncedCopy
         | Mutant::SkipAnyUnlistedKey
         | Mutant::PassAnUnreplicatedCopy
+        | Mutant::AssumeQuorumsOverlap
         | Mutant::PurgeWithAnOutbox
         | Mutant::NotifyBeforeQuorum => panic!("{mutant:?} has a test of its own"),
     };

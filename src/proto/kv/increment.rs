@@ -163,7 +163,7 @@ impl<'r> ChangedKey<'r> {
     /// have saved a stale reader's value over a newer one, and saving the repaired copy corrects
     /// that.
     pub fn must_be_saved(self, merged_fingerprint: u64, do_quorums_overlap: bool) -> bool {
-        !do_quorums_overlap
+        !(do_quorums_overlap || Mutant::AssumeQuorumsOverlap.is_on())
             || !self.0.iter().any(|replica| {
                 replica.is_reader
                     && replica.listed_seqno.is_none()
