@@ -50,6 +50,7 @@ mod apps {
 /// Backups and restores.
 mod backup {
     mod by_default;
+    mod chain_failures;
     mod copy;
     mod encrypted;
     mod in_place;

@@ -9,6 +9,7 @@ pub mod bad_input;
 pub mod browser;
 pub mod bundle;
 pub mod cgroups;
+pub mod chains;
 pub mod cli;
 pub mod cluster;
 pub mod console;
