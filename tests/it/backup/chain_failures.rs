@@ -1,5 +1,6 @@
 //! Backup chains under damaged files, wrong clocks, full disks and failed machines.
 
+use hyper::Method;
 use ringfort::base::time::{self, WallTime};
 use ringfort::runtime::drill::DRILL_FILE_VAR;
 use serde_json::{Value, json};
@@ -10,11 +11,12 @@ use crate::support::chains::{
     Site, change, file_name, periods, plan, restore, restored, start_with_s3,
 };
 use crate::support::cluster::{Cluster, kill};
+use crate::support::manual::shell;
 use crate::support::metrics::{metric, metric_sum};
 use crate::support::queues::until_alarm;
 use crate::support::s3::Mock;
-use crate::support::timing::until;
-use crate::support::{Node, bundle, eventually};
+use crate::support::timing::{poll_fast, until};
+use crate::support::{Node, bundle, eventually, send};
 
 #[tokio::test]
 async fn a_damaged_increment_is_named_and_earlier_times_still_restore() {
@@ -311,4 +313,235 @@ async fn another_machine_continues_the_chain_and_no_purged_key_comes_back() {
         1,
         "one base"
     );
+}
+
+#[tokio::test]
+async fn the_alarm_ends_when_a_damaged_increment_is_put_back() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    fill(owner).await;
+    site.begin_chain().await;
+    change(owner, "PUT", "/v1/kv/l/k", "1").await;
+    let at = saved_moment(owner).await;
+    let increment = site.increments().remove(0);
+    let intact_bytes = std::fs::read(&increment).unwrap();
+    std::fs::write(&increment, "overwritten").unwrap();
+    let request = json!({ "at": at, "buckets": ["l"], "as": "copy" });
+    assert_eq!(restore(owner, request).await.status, 422);
+    until_alarm(owner, "backup_damaged", true).await;
+
+    std::fs::write(&increment, intact_bytes).unwrap();
+
+    until_alarm(owner, "backup_damaged", false).await;
+}
+
+#[tokio::test]
+async fn the_full_check_finds_that_a_finished_chain_has_lost_its_base() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    fill(owner).await;
+    site.begin_chain().await;
+    let request = json!({ "at": "now", "buckets": ["l"], "as": "copy" });
+    let base_name = async || {
+        plan(owner, request.clone()).await.json()["base"]
+            .as_str()
+            .map(str::to_owned)
+    };
+    let first_base = base_name().await.unwrap();
+    set(owner, "backup_without", "s").await;
+    until("a second chain", async || {
+        base_name().await.is_some_and(|name| name != first_base)
+    })
+    .await;
+
+    std::fs::remove_file(site.backups.join(&first_base)).unwrap();
+    site.set_clock_ahead(86_400);
+
+    until_alarm(owner, "backup_damaged", true).await;
+}
+
+#[tokio::test]
+async fn a_moment_with_known_damage_gives_way_to_an_earlier_one_in_the_other_place() {
+    let (site, mock) = (Site::start().await, Mock::start().await);
+    let owner = &site.owner;
+    fill(owner).await;
+    site.begin_chain().await;
+    mock.set_traits(json!({ "page": 1000 })).await;
+    mock.configure(owner).await;
+
+    // The places save a write in either order, so repeat until the directory was just behind S3.
+    let at = eventually("a later increment in the directory", async || {
+        let written_at_ms = WallTime::now().as_millis();
+        change(owner, "PUT", "/v1/kv/l/k", &written_at_ms.to_string()).await;
+        let moment_ms = async |place: &str| {
+            let request = json!({ "at": "now", "place": place, "buckets": ["l"], "as": "copy" });
+            eventually("an increment", async || {
+                let plan = plan(owner, request.clone()).await.json();
+                time::parse_rfc3339(plan["at"].as_str()?).filter(|ms| *ms > written_at_ms)
+            })
+            .await
+        };
+        let (in_s3_ms, in_directory_ms) = (moment_ms("s3").await, moment_ms("machines").await);
+        (in_s3_ms + 1..in_s3_ms + 2000)
+            .contains(&in_directory_ms)
+            .then(|| time::rfc3339(in_directory_ms))
+    })
+    .await;
+    for increment in site.increments() {
+        std::fs::write(increment, "overwritten").unwrap();
+    }
+    let request = json!({ "at": at, "place": "machines", "buckets": ["l"], "as": "copy" });
+    assert_eq!(restore(owner, request).await.status, 422);
+
+    let plan = plan(owner, json!({ "at": at, "buckets": ["l"], "as": "copy" })).await;
+
+    assert_eq!(plan.json()["place"], "s3");
+}
+
+#[tokio::test]
+async fn a_restore_is_refused_if_a_full_backup_is_newer_than_the_active_chain() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    set(owner, "backup_increments", "1h").await;
+    fill(owner).await;
+    set(owner, "backup_dir", site.backups.to_str().unwrap()).await;
+    until("the base", async || {
+        metric(owner, "ringfort_backup_current_timestamp_seconds").await > 0
+    })
+    .await;
+
+    let name = format!("ringfort-other-{}.backup.gz", WallTime::now().as_millis());
+    let file = ask(owner, "GET", "/v1/backup", "").await.body;
+    std::fs::write(site.backups.join(name), file).unwrap();
+
+    let refusal = plan(
+        owner,
+        json!({ "at": "now", "buckets": ["l"], "as": "copy" }),
+    )
+    .await;
+    assert_eq!(refusal.status, 422, "{refusal:?}");
+}
+
+#[tokio::test]
+async fn increments_that_wait_for_the_clock_raise_an_alarm_and_promise_no_undo() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    fill(owner).await;
+    let at = site.begin_chain().await;
+    site.set_clock_ahead(280);
+    let ahead_s = WallTime::now().as_millis() / 1000 + 280;
+    until("an increment with the wrong time", async || {
+        metric(owner, "ringfort_backup_current_timestamp_seconds").await >= ahead_s
+    })
+    .await;
+
+    site.set_clock_ahead(0);
+
+    until_alarm(owner, "backup_failed", true).await;
+    let plan = plan(
+        owner,
+        json!({ "at": at, "buckets": ["l"], "replace": true }),
+    )
+    .await;
+    assert_eq!(plan.json()["replaces"][0]["undoable"], false);
+}
+
+#[tokio::test]
+async fn a_full_disk_does_not_keep_a_new_chain_out_of_s3() {
+    let (mock, _dir, node) = start_with_s3().await;
+    let owner = node.owner();
+    mock.configure(&owner).await;
+    saved_moment(&owner).await;
+    std::fs::write(
+        node.data.join("ringfort.toml"),
+        "disk_reserve = \"1000000GiB\"\n",
+    )
+    .unwrap();
+    shell(&node, "ringfort config reload", 0);
+    until_alarm(&owner, "disk_full", true).await;
+
+    set(&owner, "backup_without", "s").await;
+
+    until("a second base", async || {
+        mock.state().await["completed"].as_array().unwrap().len() == 2
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_machine_stops_the_chain_in_its_directory_but_not_that_in_s3() {
+    let mock = Mock::start().await;
+    mock.set_traits(json!({ "page": 1000 })).await;
+    let cluster = Cluster::start(3).await;
+    let shared_dir = tempfile::tempdir().unwrap();
+    cluster.bucket("b", json!({ "kind": "lww" })).await;
+    cluster.bucket("cache", json!({ "n": 1 })).await;
+    let admin = cluster.client(0);
+    change(&admin, "PUT", "/v1/kv/b/k", "1").await;
+    set(&admin, "backup_increments", "1s").await;
+    set(&admin, "backup_without", "cache").await;
+    set(&admin, "backup_dir", shared_dir.path().to_str().unwrap()).await;
+    let request = json!({ "at": saved_moment(&admin).await, "buckets": ["b"], "replace": true });
+    let base_name = plan(&admin, request.clone()).await.json()["base"].take();
+    let is_writer = |node: &usize| {
+        base_name
+            .as_str()
+            .unwrap()
+            .starts_with(&format!("ringfort-n{}-", node + 1))
+    };
+    let writer = (0..3).find(is_writer).unwrap();
+    let survivor = cluster.client((writer + 1) % 3);
+
+    kill(&cluster, writer).await;
+    until("no undo is promised", async || {
+        plan(&survivor, request.clone()).await.json()["replaces"][0]["undoable"] == false
+    })
+    .await;
+
+    // The excluded bucket has lost its only replica of some partitions, which must not matter.
+    mock.configure(&survivor).await;
+    saved_moment(&survivor).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_restore_of_a_lost_site_resumes_with_the_same_request() {
+    /// Enough to outlast the kill.
+    const ROWS: usize = 60_000;
+
+    let lost = Site::start().await;
+    fill(&lost.owner).await;
+    let rows: String = (0..ROWS).map(|row| format!("{row},1\n")).collect();
+    change(
+        &lost.owner,
+        "POST",
+        "/v1/buckets/empty/import?format=csv",
+        &format!("id,x\n{rows}"),
+    )
+    .await;
+    let request = json!({ "at": lost.begin_chain().await });
+    let mut successor = lost.spare("successor").await;
+    let headers = [
+        ("content-type", "application/json"),
+        ("accept", "application/x-ndjson"),
+    ];
+    let path = "/v1/restore-points/restore";
+    let _running = send(
+        &successor.owner(),
+        Method::POST,
+        path,
+        &headers,
+        request.to_string(),
+    )
+    .await;
+    poll_fast("the first bucket", async || {
+        let reply = ask(&successor.owner(), "GET", "/v1/buckets/l", "").await;
+        (reply.status == 200).then_some(())
+    })
+    .await;
+    successor.kill();
+
+    let successor = lost.spare("successor").await;
+    restored(&successor.owner(), request).await;
+
+    assert_eq!(values(&successor.owner(), "empty").await.len(), ROWS);
 }

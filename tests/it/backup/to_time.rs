@@ -1,6 +1,7 @@
 //! Automatic backups with increments, and restores to a time.
 
 use std::path::Path;
+use std::time::Instant;
 
 use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::Client;
@@ -13,7 +14,7 @@ use crate::support::files::{self, FILE, MIB};
 use crate::support::manual::{code_blocks, shell};
 use crate::support::metrics::metric;
 use crate::support::timing::until;
-use crate::support::{Node, objects, queues, sinks};
+use crate::support::{Node, eventually, objects, queues, sinks};
 
 const MANUAL: &str = include_str!("../../../docs/operation/restore-to-a-time.md");
 const GOLDEN_CHAIN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-chain-1");
@@ -390,6 +391,72 @@ async fn an_idle_site_sends_no_requests_to_s3() {
     .await;
 
     assert_eq!(mock.state().await["requests"], requests);
+}
+
+#[tokio::test]
+async fn the_check_of_s3_does_not_run_after_every_increment() {
+    let (mock, _dir, node) = start_with_s3().await;
+    let owner = node.owner();
+    mock.configure(&owner).await;
+    until("the check of the base", async || {
+        metric(&owner, "ringfort_backup_checked_bytes_total").await > 0
+    })
+    .await;
+    let request_count = async || mock.state().await["requests"].as_u64().unwrap();
+    let (count_before, started_at) = (request_count().await, Instant::now());
+
+    for number in 1..=8 {
+        change(&owner, "PUT", "/v1/kv/l/k", &number.to_string()).await;
+        until("an increment", async || {
+            metric(&owner, "ringfort_backup_increments_total").await >= number
+        })
+        .await;
+    }
+
+    // Each increment is written and read back. Each round of checks has two listings.
+    let round_count = started_at.elapsed().as_secs() / 9 + 1;
+    let count = request_count().await - count_before;
+    assert!(count <= 2 * (8 + round_count), "{count} requests");
+}
+
+#[tokio::test]
+async fn the_newest_backup_in_s3_keeps_its_time_after_a_restart() {
+    let (mock, _dir, mut node) = start_with_s3().await;
+    let configured_at = time::rfc3339(WallTime::now().as_millis() / 1000 * 1000);
+    mock.configure(&node.owner()).await;
+    saved_moment(&node.owner()).await;
+
+    node.kill();
+    let node = Node::start(&node.data).await;
+
+    let newest = eventually("the newest backup", async || {
+        let status = ask(&node.owner(), "GET", "/v1/backups", "").await.json();
+        status["machines"][0]["newest"].as_str().map(str::to_owned)
+    })
+    .await;
+    assert!(newest >= configured_at, "{newest}");
+}
+
+#[tokio::test]
+async fn the_undo_of_a_restore_of_objects_runs_under_the_restarted_app() {
+    let (_vendor, node, owner) = objects::start("").await;
+    assert_eq!(objects::run(&owner, "a", "add", ()).await, 1);
+    set(&owner, "backup_increments", "1s").await;
+    set(&owner, "backup_dir", "backups").await;
+    let at = saved_moment(&owner).await;
+    assert_eq!(objects::run(&owner, "a", "add", ()).await, 2);
+    let request = json!({ "at": at, "buckets": ["counters"], "replace": true, "hold_app": true });
+    let report = restored(&owner, request).await;
+    change(&owner, "POST", "/v1/app/start", "").await;
+
+    let notes = report["notes"].to_string();
+    let undo = notes
+        .split('`')
+        .find(|part| part.starts_with("ringfort restore --at"));
+    shell(&node, undo.unwrap(), 0);
+
+    change(&owner, "POST", "/v1/app/start", "").await;
+    assert_eq!(objects::run(&owner, "a", "add", ()).await, 3);
 }
 
 /// The files are never regenerated. The increments change and delete keys, add a bucket and a

@@ -36,12 +36,17 @@ async fn a_wrong_import_into_the_bucket_of_a_running_app_is_undone() {
     browser.shows("This replaces the content of prices").await;
     inspector.state(&browser, "restore-plan").await;
     browser.click("main button.danger").await;
-    browser.shows("undo").await;
+    browser.shows("Undo the restore of prices").await;
 
     assert_eq!(values(&owner, "prices").await, right);
     assert_eq!(
         ask(&owner, "GET", "/v1/kv/orders/later", "").await.text(),
         "kept"
     );
+
+    browser
+        .click("main a:text(Undo the restore of prices)")
+        .await;
+    browser.shows("This replaces the content of prices").await;
     inspector.done("restore-to-time");
 }

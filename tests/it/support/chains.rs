@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use ringfort::cli::client::Client;
+use ringfort::runtime::drill::DRILL_FILE_VAR;
 use serde_json::{Value, json};
 
 use crate::support::apps::set;
@@ -21,7 +22,19 @@ pub struct Site {
 impl Site {
     /// Starts the node. It makes no backup until `begin_chain`.
     pub async fn start() -> Self {
-        let (dir, node) = files::start().await;
+        let dir = tempfile::tempdir().unwrap();
+        let drill_file = dir.path().join("drill");
+        std::fs::write(&drill_file, "").unwrap();
+        let environment = [(DRILL_FILE_VAR, drill_file.to_str().unwrap())];
+        let node = Node::start_with(&dir.path().join("data"), &[], &environment).await;
+        change(
+            &node.owner(),
+            "PUT",
+            "/v1/buckets/firmware",
+            r#"{"kind":"file"}"#,
+        )
+        .await;
+
         let backups = dir.path().join("backups");
         std::fs::create_dir(&backups).unwrap();
         set(&node.owner(), "backup_increments", "1s").await;
@@ -37,6 +50,11 @@ impl Site {
     pub async fn begin_chain(&self) -> String {
         set(&self.owner, "backup_dir", self.backups.to_str().unwrap()).await;
         saved_moment(&self.owner).await
+    }
+
+    /// Moves the node's clock ahead of the real time.
+    pub fn set_clock_ahead(&self, seconds: u64) {
+        std::fs::write(self.dir.path().join("drill"), format!("clock={seconds}")).unwrap();
     }
 
     /// A new cluster that sees the same backups.
