@@ -59,8 +59,8 @@ mod rescue;
 use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
-/// The timeout for saving the node's stop event, and for saving the repeat counts of its crash
-/// reports. It keeps a hung disk from blocking the shutdown at these steps.
+/// The timeout for each of two writes at shutdown: the timeline's last event, and the repeat counts
+/// of the crash reports. It keeps a hung disk from blocking the shutdown at these steps.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping worker process waits for its blocking threads. A thread that waits for a
@@ -493,8 +493,8 @@ async fn serve(
     };
 
     supervisor::service::notify_ready();
-    // Log the claim code, with which the operator creates the first user. Skip this under
-    // `ringfort dev`, which sets `DIE_WITH_ENV_VAR` and creates that user itself.
+    // Log the claim code, a secret with which the operator creates the first user. Skip this under
+    // `ringfort dev`, which sets `PARENT_PID_ENV_VAR` and creates that user itself.
     if std::env::var_os(supervisor::PARENT_PID_ENV_VAR).is_none() {
         node.access.log_claim_code();
     }

@@ -135,7 +135,7 @@ pub fn control_command(bytes: &[u8]) {
         Ok(Applied::Created)
     );
 
-    for command_bytes in length_prefixed_pieces(bytes) {
+    for command_bytes in split_length_prefixed(bytes) {
         let Ok(command) = Command::from_bytes(command_bytes) else {
             continue;
         };
@@ -161,7 +161,7 @@ pub fn control_command(bytes: &[u8]) {
 }
 
 /// Splits the bytes into pieces. Each piece is preceded by its length as a little-endian `u16`.
-fn length_prefixed_pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn split_length_prefixed(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (len, rest) = bytes.split_first_chunk::<2>()?;
         let len = usize::from(u16::from_le_bytes(*len)).min(rest.len());
@@ -189,15 +189,16 @@ pub fn member_message(bytes: &[u8]) {
         membership.add_peer(NodeId(node), now_ms);
     }
 
-    for piece in length_prefixed_pieces(bytes) {
+    for piece in split_length_prefixed(bytes) {
         let Some((sender_and_delay, payload)) = piece.split_first() else {
             continue;
         };
         now_ms += u64::from(sender_and_delay >> 2) * 50;
         let sender_id = NodeId(u64::from(sender_and_delay & 3) + 1);
-        let with_header = [&[member::message::FORMAT_VERSION][..], &[0; 16], payload].concat();
+        let message_with_header =
+            [&[member::message::FORMAT_VERSION][..], &[0; 16], payload].concat();
         let _ignored = (
-            membership.handle_message(sender_id, &with_header, now_ms),
+            membership.handle_message(sender_id, &message_with_header, now_ms),
             membership.handle_message(sender_id, payload, now_ms),
         );
         membership.handle_timeout(now_ms);
@@ -343,7 +344,7 @@ pub fn names(bytes: &[u8]) {
         index::Type::NumberWithComma.encode_value(&text),
         index::numbers::parse_number(&text),
     );
-    let _sizes = ringfort_base::size::parse_limit(&text);
+    let _parsed_size = ringfort_base::size::parse_limit(&text);
     let _removed_parameter_count = ringfort_base::redact::removed_parameters(
         &ringfort_base::redact::without_secret_parameters(&text),
     )
@@ -445,8 +446,8 @@ pub fn frame(bytes: &[u8]) {
 }
 
 /// Feeds the bytes to the HTTP/1 framing checker, which guards against request smuggling. The
-/// checker rejects a request by overwriting one byte, and must change no others. It must reach the
-/// same verdict whether the bytes arrive at once or one by one.
+/// checker rejects a request by overwriting one byte, and must change no other byte. It must reject
+/// the same inputs whether the bytes arrive at once or one by one.
 pub fn framing(bytes: &[u8]) {
     let mut inspected_at_once = bytes.to_vec();
     let mut inspected_bytewise = bytes.to_vec();

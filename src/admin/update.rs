@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, watch};
 
 use crate::update::archive::ReleaseError;
-use crate::update::program::InstalledProgram;
+use crate::update::program::ProgramUpgrader;
 use crate::update::view::UpdateView;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::release;
@@ -54,7 +54,7 @@ mod slot_digest;
 pub mod view;
 
 /// The operation that error messages name when receiving a release fails.
-const RECEIVE_ACTIVITY: &str = "receiving a release";
+const RECEIVE_OPERATION: &str = "receiving a release";
 
 /// An operator's command for the current upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,7 +108,7 @@ pub struct ExpectedRelease {
 
 fn io_error(source: io::Error) -> NodeError {
     NodeError::Io {
-        operation: RECEIVE_ACTIVITY,
+        operation: RECEIVE_OPERATION,
         source,
     }
 }
@@ -122,7 +122,7 @@ pub struct UpgradeService {
     disk: Arc<DataDisk>,
     stopping: ShutdownSignal,
     telemetry: Arc<Telemetry>,
-    program: InstalledProgram,
+    program: ProgramUpgrader,
     /// Ensures that one release is received at a time.
     receive_lock: Mutex<()>,
     digest_cache: Arc<slot_digest::SlotDigestCache>,
@@ -140,7 +140,7 @@ impl UpgradeService {
             disk: runtime.disk.clone(),
             stopping: runtime.stopping.clone(),
             telemetry: runtime.telemetry.clone(),
-            program: InstalledProgram::new(runtime),
+            program: ProgramUpgrader::new(runtime),
             receive_lock: Mutex::default(),
             digest_cache: Arc::default(),
             restart_requested: watch::Sender::default(),
@@ -177,7 +177,7 @@ impl UpgradeService {
         needs_confirmation: bool,
     ) -> Result<Option<UpdateView>, NodeError> {
         let (service, caller) = (Arc::clone(self), caller.clone());
-        worker::run_to_completion(RECEIVE_ACTIVITY, async move {
+        worker::run_to_completion(RECEIVE_OPERATION, async move {
             service
                 .fetch_and_roll_out(&caller, channel, needs_confirmation)
                 .await
@@ -197,14 +197,14 @@ impl UpgradeService {
                 "`update_url` names no vendor on this machine; nothing was changed".to_owned(),
             )
         };
-        let vendor = self
+        let release_server = self
             .configuration
             .current()
             .release_server
             .clone()
             .ok_or_else(no_vendor_error)?;
         let download: DownloadFn = Box::new(move |data_dir: &Path| {
-            Ok(vendor.fetch_newest_release(release::own(), channel, Some(data_dir))?)
+            Ok(release_server.fetch_newest_release(release::own(), channel, Some(data_dir))?)
         });
 
         let Some(pending_release) = self.download_release(download, None).await? else {
@@ -230,7 +230,7 @@ impl UpgradeService {
         let data_dir = self.disk.dir().to_owned();
         // Download into a separate file before taking `receive_lock`, so that a slow download does
         // not block an operator's upload.
-        let download_task = worker::run_blocking(RECEIVE_ACTIVITY, move || {
+        let download_task = worker::run_blocking(RECEIVE_OPERATION, move || {
             download(&data_dir).map_err(|error| NodeError::Unprocessable(error.to_string()))
         });
         let Some(mut file) = download_task.await? else {
@@ -254,7 +254,7 @@ impl UpgradeService {
             }
             Ok(())
         };
-        worker::run_blocking(RECEIVE_ACTIVITY, copy_and_check).await?;
+        worker::run_blocking(RECEIVE_OPERATION, copy_and_check).await?;
         self.verify_and_store(expected.map(|expected| expected.release))
             .await
             .map(Some)
@@ -288,13 +288,13 @@ impl UpgradeService {
         let replaced_release = state
             .check_offer(&pending_release.release, pending_release.file)
             .map_err(NodeError::Control)?;
-        let record = pending_release.audit_record_for_check(origin);
+        let record = pending_release.verification_audit_record(origin);
         drop(state);
 
         // Applying this audit entry also marks the release as pending in the replicated state.
         if replaced_release.is_some() {
             self.control
-                .record_audit(caller, record, pending_release.check_audit_text())
+                .record_audit(caller, record, pending_release.verification_audit_text())
                 .await?;
         }
         Ok(self.view())
@@ -349,7 +349,7 @@ impl UpgradeService {
     /// Waits until this process should exit, so that another release can start.
     pub async fn wait_for_restart_request(&self) {
         let mut restart_requested = self.restart_requested.subscribe();
-        let _closed = restart_requested
+        let _wait_result = restart_requested
             .wait_for(|is_requested| *is_requested)
             .await;
     }
@@ -366,7 +366,7 @@ impl UpgradeService {
     /// Creates an empty directory for an incoming release.
     async fn create_incoming_dir(&self) -> Result<PathBuf, NodeError> {
         let incoming_dir = slots::slot_dir(self.disk.dir(), "incoming");
-        worker::run_blocking_io(RECEIVE_ACTIVITY, move || {
+        worker::run_blocking_io(RECEIVE_OPERATION, move || {
             match fs::remove_dir_all(&incoming_dir) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => fs::create_dir(&incoming_dir).map(|()| incoming_dir),
@@ -379,7 +379,7 @@ impl UpgradeService {
         let incoming_dir = self.create_incoming_dir().await?;
         let path = incoming_dir.join("upload");
         let mut file =
-            worker::run_blocking_io(RECEIVE_ACTIVITY, move || File::create(path)).await?;
+            worker::run_blocking_io(RECEIVE_OPERATION, move || File::create(path)).await?;
 
         let mut received_bytes = 0;
         while let Some(chunk) = chunks.recv().await {
@@ -392,7 +392,7 @@ impl UpgradeService {
                 )));
             }
 
-            file = worker::run_blocking_io(RECEIVE_ACTIVITY, move || {
+            file = worker::run_blocking_io(RECEIVE_OPERATION, move || {
                 file.write_all(&chunk).map(|()| file)
             })
             .await?;
@@ -410,7 +410,7 @@ impl UpgradeService {
         let strip_and_digest = move || {
             archive::strip_outer_gzip(&upload_path).and_then(|()| size_and_digest(&upload_path))
         };
-        let file = worker::run_blocking_io(RECEIVE_ACTIVITY, strip_and_digest).await?;
+        let file = worker::run_blocking_io(RECEIVE_OPERATION, strip_and_digest).await?;
 
         let unpack_result = self.unpack_into_slot(expected_release, Some(file)).await?;
         let release = unpack_result

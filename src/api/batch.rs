@@ -304,13 +304,13 @@ pub async fn run_batch(
     // If the deployed JavaScript app sends this batch while it processes a queue job, attribute the
     // written bytes to that job. They are later charged to the write quota of the device that
     // enqueued the job.
-    if let Some(job) = parts.extensions.get::<Arc<JobRun>>() {
+    if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>() {
         let write_bytes: usize = ops
             .iter()
             .filter(|op| !matches!(op.op, OpKind::Get))
             .map(|op| WRITE_OVERHEAD_BYTES + write_size(op))
             .sum();
-        job.add_written_bytes(write_bytes as u64);
+        job_run.add_written_bytes(write_bytes as u64);
     }
 
     let share_permit = caller

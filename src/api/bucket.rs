@@ -194,7 +194,7 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
     let buckets = node.control.buckets();
     let accessible_buckets = buckets
         .iter()
-        .filter(|(name, _)| caller.may_access_any_key(name));
+        .filter(|(name, _)| caller.may_access_some_key(name));
     let views: Vec<_> = accessible_buckets
         .map(|(name, bucket)| bucket_view(&node, name, bucket))
         .collect();

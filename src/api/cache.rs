@@ -205,8 +205,8 @@ async fn read(
         return Ok(lookup_response(&lookup, &headers));
     }
 
-    // Other callers may wait longer, so wait in `long_poll::respond`. It first releases the
-    // request's slot, which counts against the node's limit on concurrent requests.
+    // Other callers may wait longer, so use `long_poll::respond`. A request that waits there does
+    // not count against the node's limit on concurrent requests.
     Ok(long_poll::respond(
         &node.clone(),
         &caller.clone(),

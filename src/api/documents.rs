@@ -3,7 +3,7 @@
 //! `/v1/routes`.
 //!
 //! Each version has a start time. The version is staged until that time, and then takes effect.
-//! Messages call the effective version "in force".
+//! Error messages and the API docs use "in force" to mean effective.
 //!
 //! The history of all documents is immutable up to a timestamp called the seal. A wrong clock can
 //! push the seal into the future. `/v1/seal/reset` moves it back to the present.
@@ -44,9 +44,9 @@ use ringfort_runtime::error::NodeError;
 const DOCUMENT_PARAM: Param = Param::from_pattern(DOCUMENT_PATH);
 
 /// The time at which the returned version takes effect, or took effect.
-const FROM_HEADER: HeaderName = HeaderName::from_static("ringfort-from");
+const EFFECTIVE_FROM_HEADER: HeaderName = HeaderName::from_static("ringfort-from");
 /// The number and start time of the next staged version.
-const NEXT_HEADER: HeaderName = HeaderName::from_static("ringfort-next");
+const NEXT_VERSION_HEADER: HeaderName = HeaderName::from_static("ringfort-next");
 /// Set in the response to a read with `?at=TIME`. It is `true` if no later write can change which
 /// version is effective at that time.
 const FINAL_HEADER: HeaderName = HeaderName::from_static("ringfort-final");
@@ -272,7 +272,7 @@ pub(crate) async fn read(
 }
 
 /// Responds with the effective version, or with 404 if there is none. In both cases,
-/// [`NEXT_HEADER`] announces the next staged version if one exists.
+/// [`NEXT_VERSION_HEADER`] announces the next staged version if one exists.
 async fn effective_version_response(
     node: &Node,
     name: &str,
@@ -290,7 +290,7 @@ async fn effective_version_response(
 
     if let Some((number, from_ms)) = effective_version.next_version {
         response.headers_mut().insert(
-            NEXT_HEADER,
+            NEXT_VERSION_HEADER,
             header_value(&format!("{number} at {}", format_tick(from_ms))),
         );
     }
@@ -320,9 +320,10 @@ async fn version_response(
     response
         .headers_mut()
         .insert(header::ETAG, header_value(&etag));
-    response
-        .headers_mut()
-        .insert(FROM_HEADER, header_value(&format_tick(version.from_ms)));
+    response.headers_mut().insert(
+        EFFECTIVE_FROM_HEADER,
+        header_value(&format_tick(version.from_ms)),
+    );
     Ok(response)
 }
 

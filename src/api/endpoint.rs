@@ -51,9 +51,9 @@ impl Endpoint {
     }
 }
 
-/// Whether `path` is a route that exists only because axum's wildcards do not match the empty
-/// string. `/v1/kv/{bucket}/` is such a route for `/v1/kv/{bucket}/{*key}`, and so are `/app/` and
-/// `/app` for `/app/{*path}`. The OpenAPI document omits these routes.
+/// Whether `path` is an extra route that covers the empty value of a wildcard, which axum's
+/// wildcards do not match. For example, `/v1/kv/{bucket}/` complements `/v1/kv/{bucket}/{*key}`,
+/// and `/app/` and `/app` complement `/app/{*path}`. The OpenAPI document omits these routes.
 pub fn is_empty_wildcard_route(path: &str) -> bool {
     path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP_PREFIX)
 }

@@ -121,8 +121,8 @@ impl EventStream {
 
         if self.has_sent_chunk {
             tokio::select! {
-                event = self.new_event_signal.changed() => event.ok()?,
-                heartbeat = self.heartbeat.changed() => heartbeat.ok()?,
+                signal_result = self.new_event_signal.changed() => signal_result.ok()?,
+                heartbeat_result = self.heartbeat.changed() => heartbeat_result.ok()?,
                 () = self.node.stopping.wait_until_begun() => return None,
             }
         }

@@ -152,6 +152,7 @@ async fn resolve_file(node: &Node, uri: &Uri) -> Result<FileRef, Problem> {
     Ok(resolve_bucket(node, &bucket).await?.file(key))
 }
 
+/// Parses the `If-Match` header of a download.
 fn parse_if_match(headers: &HeaderMap) -> Precondition {
     let etags = comma_separated(headers, "if-match");
     Precondition {

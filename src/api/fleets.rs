@@ -146,8 +146,10 @@ async fn create_or_replace(
     let (node, name) = (&node, &fleet_name(&uri)?);
     let definition: &Document = &body::read_json(node, &headers, body).await?;
     let is_new = NamedDefinition::new(node, Editable::Fleet, name)
-        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
-            node.fleets.put(&conditional_caller, name, definition).await
+        .write_if_conditions_hold(&caller, &headers, |caller_with_version| async move {
+            node.fleets
+                .put(&caller_with_version, name, definition)
+                .await
         })
         .await?;
 
@@ -162,8 +164,8 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &fleet_name(&uri)?);
     NamedDefinition::new(node, Editable::Fleet, name)
-        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
-            node.fleets.remove(&conditional_caller, name).await
+        .write_if_conditions_hold(&caller, &headers, |caller_with_version| async move {
+            node.fleets.remove(&caller_with_version, name).await
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)

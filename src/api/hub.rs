@@ -61,7 +61,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/hub",
                 Need::Observe,
                 "Get the last check-in, and the vendor's requests and offers",
-                show,
+                show_hub,
             )
             .described(|| describe::ok::<HubView>("The state of check-ins")),
             Route::get(
@@ -159,7 +159,7 @@ fn describe_offer_action() -> OperationSpec {
         .optional_body()
 }
 
-async fn show(State(node): State<Node>) -> Json<HubView> {
+async fn show_hub(State(node): State<Node>) -> Json<HubView> {
     Json(node.vendor_hub.view().await)
 }
 

@@ -174,8 +174,8 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         (listing.rows, next)
     };
 
-    // The metrics count an empty page after a cursor separately from an empty first page. The
-    // former is normal: the list has ended, or the client is polling for new keys.
+    // The metrics distinguish an empty first page from an empty page after a cursor. After a
+    // cursor, an empty page is normal: the list has ended, or the client is polling for new keys.
     let has_cursor = ["after", "after_b64"]
         .iter()
         .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));

@@ -150,7 +150,7 @@ async fn mark_present(
         .await?;
     Ok(Json(PresenceReceipt {
         id,
-        ttl: units::short_duration(ttl_ms),
+        ttl: units::exact_duration(ttl_ms),
         machine: node.cluster.identity.name.clone(),
         wrote_to_disk,
     }))

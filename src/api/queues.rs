@@ -379,8 +379,8 @@ async fn put_job(
         device: caller
             .share
             .as_ref()
-            .filter(|quota| quota.is_single_client())
-            .map(|quota| Tag(quota.owner_id().get())),
+            .filter(|share| share.is_single_client())
+            .map(|share| Tag(share.owner_id().get())),
     };
 
     check_access(
@@ -408,8 +408,8 @@ async fn put_job(
             .await?;
     }
 
-    // The app that is deployed in the cluster can send this request while it runs another job.
-    // `JobRun` then holds the state of that job's attempt.
+    // The deployed app may enqueue a job while it is running another one. The request then carries
+    // the running job's `JobRun`.
     let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
     let response = node
         .queues

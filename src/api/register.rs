@@ -1,6 +1,6 @@
-//! `/v1/register` serves named locks. A bucket of such locks is called a register. A lock's name is
-//! its id, for example a device id. Each lock has at most one holder, and stores a value (its
-//! state) that only the holder may save.
+//! `/v1/register` serves locks. A "register" is a bucket of locks, and an "id" is the name of one
+//! lock, for example a device id. Each lock has at most one holder, and stores a value (its state)
+//! that only the holder may save.
 //!
 //! A client program acquires a lock with `take_id`, and receives a fencing token (`fence`) that it
 //! must send with each save. A save with a stale token is refused, but its payload is kept as a

@@ -69,6 +69,7 @@ pub enum RescueView {
     Well(Well),
 }
 
+/// Handles `GET /v1/rescue` on a running node, by reporting that it is not in rescue mode.
 pub async fn show_running_state(State(node): State<Node>) -> Json<Well> {
     let identity = &node.cluster.identity;
     let release = release::own();

@@ -43,9 +43,10 @@ const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            // This route needs the scope `observe`, not read access, because it shows placement,
-            // sizes and digests but never a value. Operators can thus use it without access to the
-            // data, and clients with only read access cannot learn which nodes store a key.
+            // This route shows placement, sizes and digests, but never a value. It therefore
+            // requires the scope `observe` instead of read access. Operators can use it without
+            // access to the data, and clients with only read access cannot learn which nodes store
+            // a key.
             Route::get(
                 LOCATE_KEY_PATH,
                 Need::Observe,

@@ -317,8 +317,10 @@ async fn create_or_replace(
     let (node, name) = (&node, &sink_name_in_path(&uri)?);
     let definition: &Document = &body::read_json(node, &headers, body).await?;
     let put_outcome = NamedDefinition::new(node, Editable::Sink, name)
-        .write_if_conditions_hold(&caller, &headers, |author| async move {
-            node.sinks.put(&author, name, definition.clone()).await
+        .write_if_conditions_hold(&caller, &headers, |effective_caller| async move {
+            node.sinks
+                .put(&effective_caller, name, definition.clone())
+                .await
         })
         .await?;
 
@@ -340,9 +342,11 @@ async fn remove(
     check_data_scope(node, &caller, name).await?;
 
     NamedDefinition::new(node, Editable::Sink, name)
-        .write_if_conditions_hold(&caller, &headers, |author| async move {
+        .write_if_conditions_hold(&caller, &headers, |effective_caller| async move {
             let action = SinkAction::Remove { accept_loss };
-            node.sinks.apply_action(&author, name, action).await
+            node.sinks
+                .apply_action(&effective_caller, name, action)
+                .await
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)

@@ -328,8 +328,8 @@ pub async fn create_or_replace(
     let (node, name) = (&node, &name_in_path(&uri)?);
     let definition: &Document = &body::read_json(node, &headers, body).await?;
     let is_new = NamedDefinition::new(node, Editable::Task, name)
-        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
-            node.tasks.put(&conditional_caller, name, definition).await
+        .write_if_conditions_hold(&caller, &headers, |caller_with_version| async move {
+            node.tasks.put(&caller_with_version, name, definition).await
         })
         .await?;
 
@@ -344,9 +344,9 @@ pub async fn remove(
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &name_in_path(&uri)?);
     NamedDefinition::new(node, Editable::Task, name)
-        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
+        .write_if_conditions_hold(&caller, &headers, |caller_with_version| async move {
             node.tasks
-                .apply_action(&conditional_caller, name, TaskAction::Remove)
+                .apply_action(&caller_with_version, name, TaskAction::Remove)
                 .await
         })
         .await?;
@@ -542,12 +542,12 @@ fn describe_route(responses: &[describe::ResponseSpec]) -> OperationSpec {
     describe::from_responses(&errors).with_responses(responses)
 }
 
-fn describe_change(responses: &[describe::ResponseSpec]) -> OperationSpec {
+fn describe_mutation(responses: &[describe::ResponseSpec]) -> OperationSpec {
     describe::mutation().with_responses(&describe_route(responses).responses)
 }
 
 fn describe_action() -> OperationSpec {
-    describe_change(&[
+    describe_mutation(&[
         response::json::<TaskView>(200, "The task"),
         response::problem(409, "The task cannot start a run now"),
     ])
@@ -584,7 +584,7 @@ fn describe_lease_attempt() -> OperationSpec {
             "The task is not for workers, or another process has the program's name",
         ),
     ];
-    describe_change(&responses).with_parameters(LEASE_PARAMETERS)
+    describe_mutation(&responses).with_parameters(LEASE_PARAMETERS)
 }
 
 fn describe_program_heartbeat() -> OperationSpec {

@@ -22,9 +22,9 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::vendor::ReleaseChannel;
 
-const ACTION_PARAM: Param = Param::from_pattern("/v1/update/{order}");
+const ACTION_PATH_PARAM: Param = Param::from_pattern("/v1/update/{order}");
 
-const ACTION_PARAMETERS: &[Parameter] = &[parameter::query(
+const FETCH_PARAMETERS: &[Parameter] = &[parameter::query(
     "pre_releases",
     "For `fetch`: include pre-releases",
     ParameterType::Boolean,
@@ -69,7 +69,7 @@ pub(crate) fn routes() -> Routes {
                         "The vendor is unreachable, or its release was rejected",
                     ),
                 ])
-                .with_parameters(ACTION_PARAMETERS)
+                .with_parameters(FETCH_PARAMETERS)
             })
             .without_body(),
         ],
@@ -117,9 +117,9 @@ pub async fn apply_action(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<UpdateView>, Problem> {
-    let action_name = ACTION_PARAM.extract(&uri)?;
+    let action_name = ACTION_PATH_PARAM.extract(&uri)?;
     if action_name == "fetch" {
-        let query = parameter::parse(&uri, ACTION_PARAMETERS)?;
+        let query = parameter::parse(&uri, FETCH_PARAMETERS)?;
         let should_include_pre_releases = parse_flag("pre_releases", query.text("pre_releases")?)?;
         let channel = if should_include_pre_releases {
             ReleaseChannel::PreReleases

@@ -16,8 +16,8 @@ use crate::messages::{FROM_EXTERNAL_SERVER_HEADER, ServerFailure};
 use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 
-/// The failure of a nested request for a reason outside the app's control. If the call then fails
-/// too, that does not count towards an automatic rollback of the app.
+/// A nested request failed for a reason outside the app's control. If the app's call then fails
+/// too, the call's failure does not count towards an automatic rollback of the app.
 #[derive(Clone)]
 pub(crate) enum DependencyFailure {
     /// Ringfort cannot serve the request now, or a setting that the request needs is missing. A
@@ -31,6 +31,7 @@ pub(crate) enum DependencyFailure {
 /// One attempt at a queued job. Facts about the attempt are recorded here while it runs. The queue
 /// worker uses them to decide whether a failure or a timeout is the job's own fault.
 pub(crate) struct JobAttempt {
+    /// The attempt's state that is passed along with its nested requests.
     pub(crate) run: Arc<JobRun>,
     /// The error message of the first nested request that was refused by Ringfort or hit a server
     /// outage.

@@ -118,8 +118,9 @@ pub enum CallError {
     /// - An object's method was given a possibly stale copy of the object's state, and must be
     ///   retried after a consistent read.
     RetryNeeded,
-    /// An object's method failed while it ran on a possibly stale copy of the object's state. The
-    /// failure is logged and counted only after the caller has confirmed that the copy was current.
+    /// An object's method failed on a possibly stale copy of the object's state. The failure is
+    /// logged and counted only after the code that queued the call has confirmed that the copy was
+    /// current.
     SpeculativeFailure(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,
@@ -164,8 +165,8 @@ pub(crate) type CallOutcome = Result<Response<Bytes>, CallError>;
 
 pub(crate) struct Call {
     pub(crate) work: Work,
-    /// A number that identifies the caller, such as a device or a visitor. If a stored object's
-    /// timer made the call, the number identifies that object.
+    /// Identifies the caller, such as a device or a visitor. For a call made by a stored object's
+    /// timer, it identifies that object.
     pub(crate) sender_id: Option<u64>,
     pub(crate) queued_at: Instant,
     pub(crate) reply_sender: oneshot::Sender<CallOutcome>,
@@ -179,8 +180,8 @@ pub(crate) enum Work {
         headers: String,
         body: Bytes,
         device: Option<Arc<Device>>,
-        /// The claims of a device's token (JWT) in Base64url, or a [`WebCaller`] as JSON. Empty for
-        /// other callers.
+        /// Who made the call: for a device, the claims of its token (JWT) in Base64url; for a web
+        /// page, a [`WebCaller`] as JSON; otherwise empty.
         caller_identity: String,
         role: Role,
         /// The caller's quota ("share") of this node's resources, if the caller has one.

@@ -28,6 +28,7 @@ pub(crate) struct ResourceUses(BTreeMap<String, Vec<ResourceUse>>);
 
 struct ResourceUse {
     resource: Resource,
+    /// Whether the export has ever read the resource, as opposed to only writing it.
     has_read: bool,
 }
 

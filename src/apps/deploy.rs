@@ -255,8 +255,8 @@ impl Deployments {
                 .into());
         }
 
-        // Raise the cluster's data format level as far as the steps need. This can fail, so do it
-        // before the first step, when a failure cannot leave the deployment half done.
+        // Raise the cluster's data format level to the highest that any step needs. Do it before
+        // the first step, so that a failure here cannot leave the deployment half done.
         if let Some(required_level) = steps.iter().map(|step| step.command.level()).max() {
             self.control
                 .ensure_format_level(caller, required_level)
@@ -441,9 +441,9 @@ impl Deployments {
         Ok(self.host.status().await)
     }
 
-    /// Returns a bucket whose values on a second cluster could be overwritten after a restore. The
-    /// app's stored objects resume from the backup, and their writes are replicated to that
-    /// cluster, which may hold newer values.
+    /// Returns a bucket in which the restored app could overwrite newer values on a linked cluster
+    /// (the second site). A restore resets the app's stored objects to an older state, so they may
+    /// write to keys that the second site already holds. Those writes are replicated there.
     pub fn bucket_at_risk_of_overwrite(&self) -> Option<String> {
         let state = self.control.state();
         let link_terms = &state.site_link()?.terms;
@@ -457,8 +457,9 @@ impl Deployments {
     /// Adds the output buckets that `next_package` introduces or drops to the cluster's
     /// `writable_buckets`. An output bucket is one that stored objects may write to.
     ///
-    /// An object's writes are delivered asynchronously, possibly under a version that does not
-    /// declare their bucket. Without this record, that version would refuse to deliver them.
+    /// An object's writes are applied asynchronously, so a version that does not declare their
+    /// bucket may be active by then. That version refuses them unless the bucket is in
+    /// `writable_buckets`.
     async fn record_output_buckets(
         &self,
         caller: &Caller,
@@ -497,6 +498,7 @@ impl Deployments {
                 }),
             )
             .await?;
+        // Collecting the statuses waits briefly for each node to apply the removal.
         self.host.machine_statuses(&self.control.state()).await;
         Ok(())
     }
@@ -525,10 +527,10 @@ impl Deployments {
             .ok()
             .and_then(Option::as_deref);
         let rolled_back_package = match state.sections.rolled_back_package {
-            // Planning finds an admin's changes by comparing each resource with the package that
-            // last defined it. After a rollback, that is the rolled-back package, because a
-            // rollback restores only the code. If that package is unreadable, its definitions are
-            // taken for an admin's changes.
+            // Planning detects an admin's manual changes by comparing each resource with the
+            // package that last defined it. A rollback restores only the code, so after a rollback
+            // that package is `rolled_back_package`. If it is unreadable, planning mistakes its
+            // definitions for manual changes.
             Some(id) => self.open_without_trust_check(id).await.ok(),
             None => None,
         };

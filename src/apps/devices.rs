@@ -214,8 +214,8 @@ impl Devices {
         self.control.state().fleet(fleet)?;
 
         let (row, unresponsive_machines) = self.get_row(fleet, id).await;
-        // Require all machines to respond. A machine that is down would miss the removal, and list
-        // the device again after its restart.
+        // Require all machines to respond, because a machine that is down would miss the removal
+        // and list the device again after its restart.
         require_all_responses(&unresponsive_machines)?;
         if row.last_contact.is_none() {
             return Err(NodeError::not_found("listed device", id));
@@ -248,9 +248,9 @@ impl Devices {
             fleet: query.fleet.clone(),
             id_substring: query.text.clone(),
             after_id: query.after_id.clone(),
-            // The nodes can filter only by the default activity window, which may be shorter than
-            // the query's. So they must not filter for active devices if the query has its own
-            // window. `matching_rows` applies that window afterwards.
+            // The nodes filter only by the default activity window. If the query has its own
+            // window, which may be longer, that filter would omit active devices. In that case,
+            // leave the filtering to `matching_rows`.
             is_active: match query.filter {
                 Filter::Quiet => Some(false),
                 Filter::Active if query.active_window_s.is_none() => Some(true),

@@ -56,6 +56,7 @@ pub(crate) struct ReportedFailure {
 }
 
 impl ReportedFailure {
+    /// Returns the number of occurrences, including the first, and the redacted description.
     pub(crate) fn count_and_reason(&self) -> (u64, String) {
         (self.repeat_counter.count() + 1, self.reason.clone())
     }

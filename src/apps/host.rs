@@ -52,8 +52,8 @@ use ringfort_runtime::{Runtime, worker};
 pub use crate::version::shared::{NestedCaller, NestedRequestHandler};
 pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIMEOUT as REPLY_TIME};
 
-/// A call takes one semaphore permit for each block of this size in its request. `request_permits`
-/// thus limits the unfinished calls to 32 MiB of request data in total.
+/// A call takes one semaphore permit for every `BYTES_PER_PERMIT` bytes of its request. As a
+/// result, `request_permits` limits the request data of all unfinished calls to 32 MiB.
 const BYTES_PER_PERMIT: usize = 8 << 10;
 /// The interval between health checks. Each check also proposes the changes in the app's alarms to
 /// Raft, so there is at most one such proposal per interval.
@@ -90,6 +90,7 @@ pub(crate) struct RunningApp {
     pub(crate) trust_error: Option<String>,
 }
 
+/// Runs the app on this node, and passes calls to it.
 pub struct Host {
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) cluster: Arc<Cluster>,
@@ -258,7 +259,7 @@ impl Host {
         }
 
         let state = self.control.state();
-        if state.is_app_held() {
+        if state.is_app_blocked_by_restore() {
             return Err(CallError::NotRunning);
         }
         state
@@ -318,9 +319,9 @@ impl Host {
             .try_acquire_many_owned(permit_count)
             .map_err(|_full| CallError::Busy)?;
 
-        // The token's hash keeps the idempotency keys of different tokens apart. A retry must get
-        // the same key on every node, so omit the hash while the cluster may contain older nodes
-        // that do not use it, which is below data format level 4.
+        // The token's hash keeps the idempotency keys of different tokens apart. Omit the hash
+        // below data format level 4, because the cluster may then contain older nodes that do not
+        // use it. A retry must get the same key on every node.
         let token_hash = match caller.token_identity() {
             Some(token_hash) if self.control.state().level() >= FormatLevel::FOUR => {
                 Some(token_hash)
@@ -572,8 +573,8 @@ impl Host {
             return Ok(());
         }
 
-        // If all failures on this node come from one device, the device may be at fault. So find
-        // out from the other nodes which devices have called and failed there, and decide again.
+        // If all failures on this node come from one device, the device may be at fault. Add the
+        // callers and failing devices that the other nodes have seen, and then decide again.
         if rollback_counts.iter().any(CallCounts::blames_one_device) {
             if state.active_app_version()?.deployed_ms.abs_diff(now_ms)
                 < SINGLE_DEVICE_ROLLBACK_DELAY_MS
@@ -597,8 +598,8 @@ impl Host {
             return Ok(());
         };
 
-        // If the previous package's signing key is no longer trusted, opening it fails, which
-        // deliberately prevents the rollback.
+        // Opening the previous package fails if its signing key is no longer trusted. That prevents
+        // the rollback, as intended.
         let previous_package = self
             .packages
             .open_stored(state.previous_app_version()?.package)
@@ -797,7 +798,7 @@ impl Worker<Option<Arc<Settings>>> for Host {
     }
 
     async fn signal(&self, checked_settings: &mut Option<Arc<Settings>>) {
-        let is_new = |settings: &Arc<Settings>| {
+        let is_unchecked = |settings: &Arc<Settings>| {
             checked_settings
                 .as_ref()
                 .is_none_or(|old| !Arc::ptr_eq(old, settings))
@@ -806,7 +807,7 @@ impl Worker<Option<Arc<Settings>>> for Host {
             .packages
             .configuration
             .watch()
-            .wait_for(is_new)
+            .wait_for(is_unchecked)
             .await
             .is_ok();
     }
@@ -854,8 +855,8 @@ impl Worker<AlarmPeriodStart> for Host {
     }
 
     async fn signal(&self, _: &mut AlarmPeriodStart) {
-        let mut changes = self.running_app.subscribe();
-        let _never_closed = changes
+        let mut app_receiver = self.running_app.subscribe();
+        let _never_closed = app_receiver
             .wait_for(|app| !app.call_queues.is_empty())
             .await
             .is_ok();

@@ -50,6 +50,7 @@ impl AppJobRunner for Host {
             let version = running_app.version.as_ref().ok_or(CallError::NotRunning)?;
             let package = Arc::clone(&version.package);
 
+            // Only a task run holds a lease.
             let is_task = job.lease.is_some();
             let export = export_for_job(&package, &job)
                 .ok_or(JobError::NotStarted("app.toml names no such export"))?;
@@ -85,9 +86,9 @@ impl AppJobRunner for Host {
     }
 }
 
-/// Returns the name of the exported function to run for a job. The running version's manifest takes
-/// precedence over `job.export_name`. A rollback does not restore task and sink definitions, so
-/// `job.export_name` may name a function that only the rolled-back version has.
+/// Returns the name of the exported function to run for a job. The name in the running version's
+/// manifest takes precedence over `job.export_name`. After a rollback, the latter may name a
+/// function that no longer exists, because a rollback does not restore task and sink definitions.
 fn export_for_job(package: &Package, job: &AppJob<'_>) -> Option<String> {
     let manifest = &package.manifest;
     let is_requested_export = |export: &&str| *export == job.export_name;

@@ -26,9 +26,11 @@ mod outages;
 pub mod package;
 pub mod pages;
 pub mod secrets;
+// Response bodies that the node sends for the app: live streams and stored files.
 pub mod served;
 pub mod servers;
 pub mod setup;
+// Preserves an admin's changes to resource settings when a package is applied.
 mod site_values;
 mod source;
 pub mod status;

@@ -68,6 +68,7 @@ pub(crate) struct LogPage {
 /// For each node id, the sequence number of the last line that a reader has received.
 pub type Cursor = BTreeMap<u64, u64>;
 
+/// Parses `NODE.SEQUENCE` pairs that are separated by underscores, such as `1.42_2.17`.
 pub fn parse_cursor(text: &str) -> Option<Cursor> {
     let parse_pair = |(node_id, sequence_number): (&str, &str)| {
         node_id.parse().ok().zip(sequence_number.parse().ok())
@@ -95,6 +96,7 @@ impl LogEntry {
         format!("{}: {}", self.level, self.arguments.join(" "))
     }
 
+    /// Formats the entry, and withholds each argument that is not a literal in the app's `source`.
     pub(crate) fn redacted(&self, source: Option<&Source>) -> String {
         let arguments: Vec<_> = self
             .arguments

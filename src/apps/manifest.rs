@@ -183,6 +183,7 @@ impl Queue {
     }
 }
 
+/// The default of `ObjectClass::format_version`.
 fn first_format() -> u32 {
     1
 }
@@ -219,12 +220,12 @@ impl Manifest {
         let text = decode_text(FILE_NAME, bytes)?;
         let document = Document::parse(text.as_str()).map_err(|error| {
             let line_number = line_number_at(&text, error.span().map_or(0, |span| span.start));
-            let has_pasted_characters = text
+            let has_typographic_characters = text
                 .lines()
                 .nth(line_number - 1)
                 .is_some_and(|line_text| line_text.contains(['\u{a0}', '“', '”', '„']));
             let source = Box::new(error);
-            if has_pasted_characters {
+            if has_typographic_characters {
                 ManifestError::PastedCharacters {
                     line: line_number,
                     source,
@@ -322,6 +323,7 @@ impl Manifest {
             .collect()
     }
 
+    /// The exports that tasks, sinks and queues call.
     pub(crate) fn job_exports(&self) -> impl Iterator<Item = &str> {
         self.task_exports()
             .chain(self.sink_exports())
@@ -335,9 +337,9 @@ impl Manifest {
             .filter_map(|target| export_name_of(target.as_ref()?))
     }
 
-    /// The names of the alarms that a stored object can have: the manifest's alarms and the
-    /// built-in [`REPEATED_FAILURE_ALARM`]. The built-in alarm reports repeated failures of the
-    /// object's timer, or of its writes to other buckets.
+    /// The names of the alarms that a stored object can raise: the manifest's alarms and the
+    /// built-in [`REPEATED_FAILURE_ALARM`]. The built-in alarm is raised if the object's timer, or
+    /// one of its writes to other buckets, keeps failing.
     pub(crate) fn object_alarm_names(&self) -> impl Iterator<Item = String> {
         self.alarms
             .keys()
@@ -384,16 +386,16 @@ impl Manifest {
         let Some(declared_bucket) = self.buckets.get(bucket) else {
             return false;
         };
-        let is_plain_kind = matches!(
+        let is_key_value_kind = matches!(
             declared_bucket.kind,
             None | Some(Kind::Lww | Kind::Siblings | Kind::Strong)
         );
         let holds_objects = self.classes.values().any(|class| class.bucket == bucket);
-        let is_mirror = self
+        let is_mirrored_from_source = self
             .sources
             .values()
             .any(|source| source.bucket == bucket && source.mode == Some(Mode::Mirror));
-        is_plain_kind && !holds_objects && !is_mirror
+        is_key_value_kind && !holds_objects && !is_mirrored_from_source
     }
 
     /// The buckets that a stored object's method may write to with `me.put` or `me.enqueue`.
@@ -443,7 +445,7 @@ impl Manifest {
                 (!is_export_name(name), Violation::InvalidClassName),
                 (
                     check_bucket_name(bucket).is_err(),
-                    Violation::InvalidClassBucket,
+                    Violation::InvalidClassBucketName,
                 ),
                 (is_bucket_shared, Violation::SharedClassBucket),
                 (
@@ -453,7 +455,7 @@ impl Manifest {
                 ),
                 (
                     has_index(due::FIELD) || has_index(ALARMS_INDEX),
-                    Violation::ReservedIndex,
+                    Violation::ReservedIndexName,
                 ),
                 (*format_version == 0, Violation::ZeroFormatVersion),
             ];

@@ -64,8 +64,8 @@ fn is_reserved_for_node(name: &str) -> bool {
         || name.starts_with("access-control-")
 }
 
-/// Encodes headers for the engine, as alternating lines of name and value. Credentials and
-/// `SERVE_HEADER` are left out.
+/// Encodes headers for the engine, as alternating lines of name and value. Omits credentials. Also
+/// omits `SERVE_HEADER`, with which only the app may ask the node to send a file or a live stream.
 pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     let mut text = String::with_capacity(256);
     for (name, value) in headers

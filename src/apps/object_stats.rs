@@ -1,6 +1,6 @@
 //! One node's in-memory statistics about the app's stored objects. A stored object is a JavaScript
-//! object whose state is stored in a database row. A failed call does not write that row, so its
-//! error is recorded here for operators.
+//! object whose state is stored in a database row. A failed method call does not write that row, so
+//! the call's error is recorded here for operators.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -72,8 +72,8 @@ const WAITING_CALLS_MAX: usize = 256;
 /// plus one for every [`BYTES_PER_PERMIT`] of its argument. Calls from visitors (callers who are
 /// not signed in) have separate permits, and calls forwarded by other nodes need none.
 ///
-/// The number is half of a peer connection's limit on in-flight requests, so that forwarded calls
-/// leave room for the Paxos messages that commit their writes.
+/// `CALL_PERMIT_COUNT` is half of a peer connection's limit on in-flight requests. So forwarded
+/// calls leave room on the connection for the Paxos messages that commit their writes.
 const CALL_PERMIT_COUNT: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
 /// The maximum number of turns that run concurrently. Each turn holds its object's row in memory.
@@ -87,7 +87,8 @@ const REVISION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call from a visitor (a caller who is not signed in) waits for a permit of
 /// `visitor_call_slots`.
 const VISITOR_SLOT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to check that a forwarded call's node is reachable, or that all calls have finished.
+/// The polling interval of two checks: whether the node that runs a forwarded call is still
+/// reachable, and whether all calls have finished before a shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Objects {
@@ -280,9 +281,9 @@ impl Objects {
         else {
             return None;
         };
-        // If the key identifies a queued job, do not bind it to the caller and argument. A retry of
-        // the job must match the key, but may come from another worker and with another argument,
-        // such as a newer timestamp.
+        // Do not bind a key that identifies a queued job. A retry of the job must be recognized as
+        // a duplicate, even if it comes from another worker or has another argument, such as a
+        // newer timestamp.
         let identifies_job = calling_job.is_some_and(|calling_job| {
             !caller.is_app() || once_key.contains(&calling_job.id.to_string())
         });
@@ -325,7 +326,7 @@ impl Objects {
             Trigger::Call { .. } | Trigger::Timer | Trigger::Wake => (None, None),
         };
 
-        let call = async {
+        let execute_call = async {
             let output = self
                 .execute(caller, class, id, trigger, Some(job_run.job.clone()))
                 .await?;
@@ -333,7 +334,11 @@ impl Objects {
             Ok(output.result)
         };
         job_run
-            .call_object(saved_result_key, argument.as_deref(), Box::pin(call))
+            .call_object(
+                saved_result_key,
+                argument.as_deref(),
+                Box::pin(execute_call),
+            )
             .await
     }
 
@@ -433,7 +438,7 @@ impl Objects {
             match response {
                 Err(ObjectError::NotRunning) => {}
                 Err(ObjectError::Refused(Refusal::NewerFormat(_)))
-                    if Box::pin(self.may_be_outdated(package_id)).await => {}
+                    if Box::pin(self.package_may_be_outdated(package_id)).await => {}
                 Err(ObjectError::DiskFull) => final_error = ObjectError::DiskFull,
                 response => return response,
             }
@@ -443,7 +448,7 @@ impl Objects {
 
     /// Whether a newer deployment may have replaced the package `package_id`. During a deployment,
     /// other nodes can migrate objects to a new format before this node has switched versions.
-    async fn may_be_outdated(&self, package_id: Option<PackageId>) -> bool {
+    async fn package_may_be_outdated(&self, package_id: Option<PackageId>) -> bool {
         self.control.raft.catch_up().await.is_err()
             || self
                 .control

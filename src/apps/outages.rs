@@ -17,7 +17,7 @@ const ALARM_DELAY: Duration = Duration::from_secs(30);
 /// An outage expires this long after its last failed request. This node may never see the server
 /// recover, because the successful retry may run on another node. The value is well above the 30 s
 /// that a waiting job may take to retry.
-const ALARM_EXPIRY: Duration = Duration::from_secs(150);
+const OUTAGE_EXPIRY: Duration = Duration::from_secs(150);
 
 /// The current outages, by server name.
 #[derive(Default)]
@@ -47,7 +47,7 @@ impl Outages {
                 let last_failure_at = time::mono();
                 let first_failure_at = outages
                     .get(server)
-                    .filter(|ongoing| ongoing.last_failure_at.elapsed() < ALARM_EXPIRY)
+                    .filter(|ongoing| ongoing.last_failure_at.elapsed() < OUTAGE_EXPIRY)
                     .map_or(last_failure_at, |ongoing| ongoing.first_failure_at);
                 outages.insert(
                     server.to_owned(),
@@ -62,11 +62,12 @@ impl Outages {
         }
     }
 
+    /// Returns the alarm for the first outage that has lasted `ALARM_DELAY` and has not expired.
     pub(crate) fn finding(&self, this_node: Subject) -> Option<Finding> {
         let outages = self.0.lock();
         let (server, outage) = outages.iter().find(|(_, outage)| {
             outage.last_failure_at - outage.first_failure_at >= ALARM_DELAY
-                && outage.last_failure_at.elapsed() < ALARM_EXPIRY
+                && outage.last_failure_at.elapsed() < OUTAGE_EXPIRY
         })?;
 
         let cause = format!("The app's jobs wait for {}.", outage.description);

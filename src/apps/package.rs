@@ -170,7 +170,7 @@ impl Package {
         if source.is_none()
             && (!manifest.classes.is_empty() || manifest.job_exports().next().is_some())
         {
-            return Err(manifest.error_at(&["main"], Violation::NoCode).into());
+            return Err(manifest.error_at(&["main"], Violation::MissingCode).into());
         }
 
         let web_files = files

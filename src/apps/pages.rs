@@ -46,6 +46,7 @@ pub struct Asset {
     pub content_type: HeaderValue,
     pub uncompressed: Representation,
     pub gzip: Option<Representation>,
+    /// Whether the file may be served without a sign-in.
     is_public: bool,
 }
 
@@ -118,9 +119,9 @@ impl Pages {
             };
         }
 
-        // The path has no file. For a navigation, fall back to an index page. For any other
-        // request, fall back to the same path in an earlier version. The fallback is public only if
-        // both the requested path and the file are public.
+        // No file matches the path. A navigation falls back to the nearest `200.html` or
+        // `index.html`. Any other request falls back to the same path in an earlier app version.
+        // The result is public only if both the requested path and the fallback file are public.
         let fallback = if is_navigation {
             let mut directories = decoded_path
                 .rmatch_indices('/')

@@ -17,7 +17,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
-/// Shorter secrets are not masked, because that would garble ordinary words.
+/// A secret, or a line of one, is masked only if it has at least this many bytes. Masking shorter
+/// strings would garble ordinary words.
 const MASKED_BYTES_MIN: usize = 4;
 /// A truncated secret is masked if at least this many of its bytes remain.
 const MASKED_PREFIX_BYTES_MIN: usize = 8;

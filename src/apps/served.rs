@@ -31,8 +31,9 @@ pub enum ServedBody {
     },
 }
 
-/// A response extension: the handler may have written data, which even a `GET` handler can do. An
-/// error that replaces the response must not claim that nothing was changed.
+/// A response extension that marks that the handler may have written data. Even a `GET` handler can
+/// write. If the node replaces such a response with an error, the error must not claim that nothing
+/// was changed.
 #[derive(Debug, Clone, Copy)]
 pub struct MayHaveWritten;
 

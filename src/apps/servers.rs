@@ -135,19 +135,22 @@ impl ExternalServers {
     }
 
     fn validate_address(&self, address: Address) -> Result<Server, NodeError> {
-        let invalid_field = |field, reason: &str| NodeError::OutOfRange {
+        let invalid_field_error = |field, reason: &str| NodeError::OutOfRange {
             field,
             reason: reason.to_owned(),
         };
         let url = address.url.trim().to_owned();
         if url.len() > ADDRESS_FIELD_BYTES_MAX || url.contains(['?', '#']) {
-            return Err(invalid_field("url", "it has at most 4 KiB, and no query"));
+            return Err(invalid_field_error(
+                "url",
+                "it has at most 4 KiB, and no query",
+            ));
         }
         Endpoint::new(&url, &self.configuration.current().outbound_allowlist)
-            .map_err(|why| invalid_field("url", &why.to_string()))?;
+            .map_err(|why| invalid_field_error("url", &why.to_string()))?;
 
         if address.header.is_some() && address.secret.is_none() {
-            return Err(invalid_field("header", "give the secret with it"));
+            return Err(invalid_field_error("header", "give the secret with it"));
         }
 
         let header = address
@@ -159,7 +162,10 @@ impl ExternalServers {
         let is_header_allowed = messages::headers_from_engine(&format!("{header}\n-\n"), true)
             .is_some_and(|headers| headers.contains_key(&header));
         if !is_header_allowed || header == "host" || header.len() > ADDRESS_FIELD_BYTES_MAX {
-            return Err(invalid_field("header", "write a name such as X-Api-Key"));
+            return Err(invalid_field_error(
+                "header",
+                "write a name such as X-Api-Key",
+            ));
         }
 
         let secret = address.secret.as_ref().map(|secret| secret.reveal().trim());
@@ -167,7 +173,7 @@ impl ExternalServers {
             secret.len() > ADDRESS_FIELD_BYTES_MAX
                 || !secret.bytes().all(|byte| (b' '..=b'~').contains(&byte))
         }) {
-            return Err(invalid_field(
+            return Err(invalid_field_error(
                 "secret",
                 "it is one line of at most 4 KiB in ASCII",
             ));
@@ -233,8 +239,8 @@ impl ExternalServers {
                 .await
                 .unwrap_or_else(|_elapsed| Err(timeout_error(time_limit)));
 
-            // Decide whether this is an outage before decoding the response, so that a decoding
-            // error does not count as one. A retry would not fix that error.
+            // Check for an outage before decoding the response. A decoding error must not count as
+            // an outage, because a retry would not fix it.
             let outage_message = match &result {
                 Ok(response) if OUTAGE_STATUSES.contains(&response.status().as_u16()) => {
                     Some(format!(
@@ -511,7 +517,7 @@ fn describe_change(name: &str, old_server: Option<&Server>, new_server: &Server)
     } else {
         "/…"
     };
-    let path_change =
+    let path_change_note =
         if old_server.is_some_and(|old_server| path_of(old_server) != path_of(new_server)) {
             " (the path changes)"
         } else {
@@ -521,14 +527,14 @@ fn describe_change(name: &str, old_server: Option<&Server>, new_server: &Server)
     // A missing secret keeps the stored secret if the URL is unchanged. An empty secret removes it.
     let had_secret = old_server.is_some_and(|old_server| old_server.secret.is_some());
     let has_same_url = old_server.is_some_and(|old_server| old_server.url == new_server.url);
-    let secret_change = match &new_server.secret {
+    let secret_change_note = match &new_server.secret {
         Some(secret) if !secret.reveal().is_empty() => ", and its secret",
         None if has_same_url => "",
         Some(_) | None if had_secret => ", and removes its secret",
         Some(_) | None => "",
     };
     format!(
-        "sets the app's server `{name}` to {}{redacted_path}{path_change}{secret_change}",
+        "sets the app's server `{name}` to {}{redacted_path}{path_change_note}{secret_change_note}",
         new_server.origin()
     )
 }

@@ -233,6 +233,8 @@ impl<'p> SetupPlan<'p> {
         Ok(())
     }
 
+    /// Warns about each object class of the app that takes over an existing bucket, whose values
+    /// may not be objects.
     fn add_reused_bucket_notes(&mut self, original_state: &State) {
         for (name, object_class) in &self.package.manifest.classes {
             let bucket = &object_class.bucket;
@@ -254,6 +256,7 @@ impl<'p> SetupPlan<'p> {
         }
     }
 
+    /// Like `apply_and_record`, for a command whose construction may have failed.
     fn add_step(
         &mut self,
         manifest_path: &[&str],

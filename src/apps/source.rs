@@ -287,8 +287,8 @@ impl Source {
     /// Returns the string literal that built `message`, with its variable parts withheld, such as
     /// `meter [withheld] has no tariff`. Searches the code at the two innermost stack frames.
     ///
-    /// This text tells apart the errors that one function throws. Without it they would share a
-    /// crash report, because reports are grouped without regard to line numbers.
+    /// The returned template distinguishes the errors that one function throws. Crash reports are
+    /// grouped without regard to line numbers, so these errors would otherwise share one report.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
         // The `throw` statement can be the second frame: if the error's class extends `Error`, the
         // first frame is that class's constructor.

@@ -253,7 +253,7 @@ impl Host {
                 json_response(
                     &load_check
                         .await
-                        .map_err(|why| format!("on {}: {why}", identity.name)),
+                        .map_err(|error| format!("on {}: {error}", identity.name)),
                 )
             }
         }
@@ -311,7 +311,7 @@ impl Host {
             ..
         } = self.running_app.borrow().clone();
         let machine_name = self.cluster.identity.name.clone();
-        let problem = start_failure.map(|(why, _)| why);
+        let problem = start_failure.map(|(start_error, _)| start_error);
         let Some(version) = version else {
             return AppMachineStatus {
                 machine: machine_name,
@@ -482,8 +482,8 @@ impl Subsystem for Host {
             trust_error,
             ..
         } = self.running_app.borrow().clone();
-        if let Some((why, _)) = start_failure {
-            let cause = format!("It cannot start the app's version in force: {why}.");
+        if let Some((start_error, _)) = start_failure {
+            let cause = format!("It cannot start the app's version in force: {start_error}.");
             let finding = Finding::new(
                 Code::AppFailing,
                 this_node,
@@ -496,8 +496,8 @@ impl Subsystem for Host {
             }];
         }
 
-        if let Some(why) = trust_error {
-            let cause = format!("The app still runs, but would not start again: {why}.");
+        if let Some(trust_error) = trust_error {
+            let cause = format!("The app still runs, but would not start again: {trust_error}.");
             return vec![Finding::new(
                 Code::AppFailing,
                 this_node,
@@ -522,15 +522,15 @@ impl Subsystem for Host {
             return vec![Finding::new(Code::AppFailing, this_node, cause, remedy)];
         }
 
-        // Calls and failures are counted in periods. Early in a period there may be too few calls
-        // to judge, so first check the sum of the current and the previous period. Then check each
-        // period separately.
+        // Check the failure rate of the current and the previous counting period, first combined
+        // and then separately. The combined counts are needed because a period that has just begun
+        // may have too few calls for a meaningful rate.
         let counts_to_check = [
             stats.current_period_counts.plus(&previous_period_counts),
             stats.current_period_counts,
             previous_period_counts,
         ];
-        if let Some(why) = counts_to_check
+        if let Some(reason) = counts_to_check
             .iter()
             .find_map(|counts| counts.failure_reason(&CallCounts::default()))
         {
@@ -538,7 +538,7 @@ impl Subsystem for Host {
             let finding = Finding::new(
                 Code::AppFailing,
                 this_node,
-                format!("The app fails: in the last minutes {why}."),
+                format!("The app fails: in the last minutes {reason}."),
                 remedy,
             );
             let Some((export, onset)) = stats.recent_errors.export_with_most_frequent_error()

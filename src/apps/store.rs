@@ -53,9 +53,10 @@ impl PackageStore {
         }
     }
 
-    /// Records in the cluster's replicated state which buckets the package's manifest declares. The
-    /// record protects those buckets from removal. Does nothing if the cluster's data format is
-    /// below level 4, and never raises that level.
+    /// Records in the cluster's replicated state which buckets the package's manifest declares, to
+    /// protect them from removal. The record needs version 4 of the cluster's data formats
+    /// (`FormatLevel::FOUR`). On an older cluster, this does nothing and does not trigger an
+    /// upgrade.
     pub(crate) async fn record_declared_buckets(&self, package: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
         if state.level() < FormatLevel::FOUR || state.sections.app_buckets.contains_key(&package.id)
@@ -120,6 +121,7 @@ impl PackageStore {
         Ok(())
     }
 
+    /// The internal bucket that holds the packages.
     fn bucket(&self) -> Result<Arc<FileBucket>, NodeError> {
         let bucket_id = self
             .control
@@ -258,7 +260,7 @@ impl AppPackages for PackageStore {
     }
 
     fn check(&self, package_bytes: Bytes) -> BoxFuture<'_, Result<(), NodeError>> {
-        let to_refusal = |reason| {
+        let to_restore_error = |reason| {
             rejection_error(format!(
                 "the app in this backup is refused: {reason}; or restore all else with `--without-app`"
             ))
@@ -268,7 +270,7 @@ impl AppPackages for PackageStore {
                 .await
                 .map(drop)
                 .map_err(without_outcome)
-                .map_err(to_refusal)
+                .map_err(to_restore_error)
         })
     }
 

@@ -5,7 +5,8 @@
 //!
 //! An "export" is a function that the app's code exports. A "nested request" is a request that the
 //! code sends during a call. A "job" is a task run, a sink delivery or a queued job. A "method"
-//! belongs to a stored object, a persistent instance of one of the app's classes.
+//! belongs to a stored object, a persistent instance of one of the app's classes. A call's "sender"
+//! is the device, user or visitor that made it, or the object whose timer did.
 
 pub(crate) mod process;
 pub(crate) mod shared;
@@ -421,7 +422,7 @@ impl Version {
     pub(crate) fn serve_nested_request(
         &self,
         call: &Call,
-        method: &str,
+        http_method: &str,
         path: &str,
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
@@ -429,13 +430,13 @@ impl Version {
             messages::problem_response(504, "job_over", "this try has lost its turn or its time")
         };
         let Work::Job { lease, .. } = &call.work else {
-            return self.route_nested_request(&call.work, method, path, content);
+            return self.route_nested_request(&call.work, http_method, path, content);
         };
         if call.reply_sender.is_closed() {
             return Box::pin(future::ready(attempt_expired_response()));
         }
 
-        let response = self.route_nested_request(&call.work, method, path, content);
+        let response = self.route_nested_request(&call.work, http_method, path, content);
         let Some(mut lease) = lease.clone() else {
             return response;
         };
@@ -453,7 +454,7 @@ impl Version {
     fn route_nested_request(
         &self,
         work: &Work,
-        method: &str,
+        http_method: &str,
         path: &str,
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
@@ -462,27 +463,28 @@ impl Version {
         // Refuse a method's writes and its requests to external servers. A method must have no side
         // effects, because its result may be discarded. That happens if another write changes the
         // object's state before the method's new state is saved.
-        if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
+        if work.role() == Role::Methods && (http_method != "GET" || server_target.is_some()) {
             return invalid_request();
         }
 
         self.stats.lock().resource_uses.record(
             &self.package.manifest,
             work.export_name(),
-            (method, path),
+            (http_method, path),
         );
         if let Some((target, servers)) = server_target.zip(self.services.external_servers.as_ref())
         {
             return servers.fetch(
                 &self.package.manifest,
                 work.role(),
-                (method, target),
+                (http_method, target),
                 content,
             );
         }
 
-        let Some((mut request, api_handler)) = messages::request_from_engine(method, path, content)
-            .zip(self.services.nested_request_handler.read().clone())
+        let Some((mut request, api_handler)) =
+            messages::request_from_engine(http_method, path, content)
+                .zip(self.services.nested_request_handler.read().clone())
         else {
             return invalid_request();
         };
@@ -503,7 +505,7 @@ impl Version {
         if let Some(attempt) = work.attempt() {
             // Count the bytes that the job writes. Skip batch requests, which may contain only
             // reads. The batch handler counts their writes itself.
-            if method != "GET" && request.uri().path() != "/v1/batch" {
+            if http_method != "GET" && request.uri().path() != "/v1/batch" {
                 attempt.run.add_written_bytes(
                     (WRITE_OVERHEAD_BYTES + path.len() + request.body().len()) as u64,
                 );
@@ -607,9 +609,9 @@ impl Version {
         for counts in stats.counts_for_call(call.work.role(), Some(&call)) {
             counts.count_call(call.sender_id, has_failed && !has_dependency_failed);
         }
-        // Count the failure of a web caller (a user or a visitor) as having no sender. Otherwise
-        // the alarm would take a single failing caller, such as a webhook, for a faulty device and
-        // ignore it.
+        // Do not attribute the failure to its sender if that is a user or a visitor. The alarm
+        // ignores failures that all come from one sender, because they suggest a faulty device. It
+        // would otherwise also ignore a single failing web caller, such as a webhook.
         if has_failed && !has_dependency_failed && call.sender_id.is_some_and(is_user_or_visitor_id)
         {
             stats.current_period_counts.mark_failure_unattributed();

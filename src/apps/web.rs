@@ -29,8 +29,8 @@ use ringfort_runtime::telemetry::Gauge;
 
 /// The number of calls per second that one user or visitor may make at one node.
 pub const CALLS_PER_SECOND: u32 = RATE_DEFAULT;
-const RATE_RETRY_DELAY: Duration = Duration::from_millis(250);
-const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
+const RATE_LIMIT_RETRY_DELAY: Duration = Duration::from_millis(250);
+const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The number of bytes that the app may write for one user in an hour. It is higher than a device's
 /// default quota, because people upload more.
 const USER_BYTES_PER_HOUR: u64 = 1 << 30;
@@ -124,8 +124,9 @@ impl Web {
     /// Counts one call against the caller's rate limit, and returns the caller's quota state.
     ///
     /// A call over the limit waits, because a browser would not retry a refused request for an
-    /// image. The call is refused if it has waited for `RATE_WAIT_MAX`, or if the caller has no
-    /// free request slot. The error is the number of seconds after which to retry.
+    /// image. The call is refused after waiting for `RATE_LIMIT_WAIT_MAX`, or if the caller has
+    /// reached its limit of concurrent requests. The error is the number of seconds after which to
+    /// retry.
     pub async fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
         let (owner, bytes_per_hour) = match caller {
             WebCaller::User { id, .. } => (ShareOwner::user(id), USER_BYTES_PER_HOUR),
@@ -143,17 +144,17 @@ impl Web {
 
         let mut total_wait = Duration::ZERO;
         while let Err(retry_after_s) = quota_state.admit_request(CALLS_PER_SECOND, bytes_per_hour) {
-            // A waiting call holds one of the caller's request slots, which limits how many calls
-            // can wait.
+            // A waiting call counts as one of the caller's concurrent requests, which limits how
+            // many calls can wait.
             let Ok(_slot) = quota_state.take(Pool::Requests, 1) else {
                 return Err(retry_after_s);
             };
-            if total_wait >= RATE_WAIT_MAX {
+            if total_wait >= RATE_LIMIT_WAIT_MAX {
                 return Err(retry_after_s);
             }
 
-            tokio::time::sleep(RATE_RETRY_DELAY).await;
-            total_wait += RATE_RETRY_DELAY;
+            tokio::time::sleep(RATE_LIMIT_RETRY_DELAY).await;
+            total_wait += RATE_LIMIT_RETRY_DELAY;
         }
         Ok(quota_state)
     }

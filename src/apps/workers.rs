@@ -89,7 +89,7 @@ fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u
             reason: reason.to_owned(),
             delay_ms: min_ms,
         },
-        Err(AttemptError::Refused(reason)) => {
+        Err(AttemptError::DependencyFailed(reason)) => {
             // Base the back-off on the job's age. The attempt count cannot be used, because a
             // refusal does not increase it.
             let age_ms = time::parse_rfc3339(&job.put_at)
@@ -171,13 +171,13 @@ impl Workers {
     fn is_on_standby(&self) -> bool {
         let has_failed_to_start = self.host.running_app.borrow().start_failure.is_some();
         has_failed_to_start
-            || self.control.state().is_app_held()
+            || self.control.state().is_app_blocked_by_restore()
             || self.cluster.is_draining_or_stopping()
             || self.cluster.should_hand_over_work()
     }
 
-    /// Waits for a job, runs it and reports its outcome. The report can also lease the next job, so
-    /// this keeps running jobs until a report returns none.
+    /// Waits for a job, runs it and reports its outcome. The queue may respond to the report with
+    /// another job. In that case, runs that job too, and so on.
     async fn process_jobs(
         &self,
         queue_name: &str,
@@ -342,10 +342,10 @@ impl Workers {
 
     /// Keeps extending a job's lease. Returns when the lease is lost or about to expire.
     async fn renew_lease_until_lost(&self, queue: &Queue, receipt: &Receipt) {
-        let mut last_extended_at = Instant::now();
+        let mut last_renewal_sent_at = Instant::now();
         loop {
             sleep(LEASE_DURATION / 4).await;
-            let deadline = std::mem::replace(&mut last_extended_at, Instant::now())
+            let deadline = std::mem::replace(&mut last_renewal_sent_at, Instant::now())
                 + LEASE_DURATION
                 - RETRY_DELAY;
             if self

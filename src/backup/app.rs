@@ -23,8 +23,8 @@ pub trait AppPackages: Send + Sync {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>>;
     /// Checks that this machine is allowed to run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
-    /// Deploys the package, unless the cluster already has an app. Returns false if that app is a
-    /// different package.
+    /// Deploys the package, unless the cluster already has an app. Returns false if the cluster's
+    /// existing app has a different package.
     ///
     /// `paused_job_names` are the background jobs (tasks, sources and sink consumers) that must
     /// stay paused, because the package does not declare them.

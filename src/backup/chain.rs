@@ -66,7 +66,8 @@ struct DestinationState {
     /// Whether the settings have changed since this node last began a chain successfully. A chain
     /// that ends for this reason has not failed, so its replacement starts no backoff.
     has_new_settings: bool,
-    /// Whether this node has stored a base. Needed because the cluster's list of backups lags.
+    /// Whether this node has stored a base. The cluster's list of backups may not show that base
+    /// yet.
     has_stored_base: bool,
 }
 
@@ -92,8 +93,10 @@ impl DestinationState {
 /// A chain whose base is being written.
 pub(crate) struct NewChain {
     writing_guard: WritingBaseGuard,
-    /// The chain's first revision. Its `tip` is set once the base's name and size are known.
+    /// The chain as it will be proposed once the base is stored. Its `tip` is `None` until then.
     chain: Chain,
+    /// The future `chain.tip`, which describes the chain's files. It still lacks the base's name
+    /// and size.
     tip: Tip,
     /// Whether the base is written ahead of schedule, for lack of a chain.
     is_replacement: bool,
@@ -142,7 +145,7 @@ impl Backups {
     }
 
     /// The current facts from which this node decides whether to extend or replace a chain.
-    fn conditions(&self, id: u64, chain: &Chain) -> Conditions {
+    fn chain_conditions(&self, id: u64, chain: &Chain) -> Conditions {
         let local_node = self.cluster.identity.node;
         let interval = self.configuration.current().backup_increment_interval;
         Conditions {
@@ -155,12 +158,12 @@ impl Backups {
             is_writer_up: chain.writer == local_node || self.cluster.is_up(chain.writer),
             is_writer_failing: self.cluster.has_alarm(chain.writer, Code::BackupFailed),
             is_writing_base: self.chains.writing_bases.lock().contains(&id),
-            is_short_of_space: self.disk.check_space().is_err(),
+            is_short_of_space: self.disk.check_accepts_writes().is_err(),
         }
     }
 
     /// Proposes a command through Raft, and waits until this node has applied it.
-    async fn propose(&self, command: ChainCommand) -> Result<(), NodeError> {
+    async fn propose_chain_command(&self, command: ChainCommand) -> Result<(), NodeError> {
         self.control
             .raft
             .propose(Command::BackupChain(command))
@@ -174,10 +177,11 @@ impl Backups {
     pub(crate) fn needs_base(&self, destination: Destination) -> bool {
         let state = self.control.state();
         let chains = &state.sections.backup_chains;
-        let is_base_running = chains
-            .of(destination)
-            .any(|(id, chain)| chain.tip.is_none() && self.conditions(id, chain).is_writer_up);
-        let lacks_space = destination == Destination::Directory && self.disk.check_space().is_err();
+        let is_base_running = chains.of(destination).any(|(id, chain)| {
+            chain.tip.is_none() && self.chain_conditions(id, chain).is_writer_up
+        });
+        let lacks_space =
+            destination == Destination::Directory && self.disk.check_accepts_writes().is_err();
 
         // Require an earlier backup, so that a cluster's first backup is never made ahead of
         // schedule.
@@ -194,8 +198,9 @@ impl Backups {
             && !lacks_space;
         let active_chain = chains.active(destination);
         let is_needed = may_start
-            && active_chain
-                .is_none_or(|(id, chain, _)| chain.needs_new_base(&self.conditions(id, chain)));
+            && active_chain.is_none_or(|(id, chain, _)| {
+                chain.needs_new_base(&self.chain_conditions(id, chain))
+            });
 
         let mut by_destination = self.chains.by_destination.lock();
         let local_state = by_destination.entry(destination).or_default();
@@ -258,8 +263,8 @@ impl Backups {
         )
     }
 
-    /// Starts or doubles the backoff for replacements. A base that is never stored takes no space,
-    /// so it does not count.
+    /// Starts or doubles the backoff between bases that replace a failed chain. This is not called
+    /// for a base that fails while it is being written, because such a base takes no space.
     fn record_replacement(&self, destination: Destination) {
         let interval = self.configuration.current().backup_interval;
         let mut by_destination = self.chains.by_destination.lock();
@@ -286,7 +291,7 @@ impl Backups {
 
         let writer = self.cluster.identity.node;
         let at_ms = self.cluster.latest_time_ms();
-        self.propose(ChainCommand::Begin {
+        self.propose_chain_command(ChainCommand::Begin {
             id,
             destination,
             writer,
@@ -304,9 +309,10 @@ impl Backups {
             .get(&id)
             .ok_or(NodeError::Busy)?;
 
-        // Compute the chain's cursor by running an increment that saves nothing. The base reads
-        // only a read quorum, so it can miss a write in flight. Comparing all replicas finds such a
-        // write and keeps the cursor before it, so that a later increment saves it.
+        // Compute the chain's cursor, the position from which the next increment saves changes, by
+        // running an increment that saves nothing. The base reads only a read quorum, so it can
+        // miss a write in flight. The increment compares all replicas, finds such a write and keeps
+        // the cursor before it, so that a later increment saves it.
         let mut increment = Increment::new(&self.kv, &snapshot, chain.cursor.clone());
         while increment.next_batch(|_| false).await?.is_some() {}
 
@@ -399,7 +405,7 @@ impl Backups {
         };
         let commit_base = async {
             store_checksum.await?;
-            self.propose(command).await
+            self.propose_chain_command(command).await
         };
         let result = commit_base.await;
         if is_replacement && (result.is_err() || !had_new_settings) {
@@ -449,7 +455,7 @@ impl Backups {
             interval,
             local_node,
             ..
-        } = self.conditions(id, chain);
+        } = self.chain_conditions(id, chain);
         let age = Duration::from_millis(now_ms.saturating_sub(chain.current_at_ms));
         let reason = match local_state.failure {
             Some(reason)
@@ -483,13 +489,14 @@ impl Backups {
             .max()
     }
 
-    /// Whether an increment can save a bucket's present content now.
-    pub(crate) fn can_save_bucket(&self, name: &str) -> bool {
+    /// Whether an increment could back up the bucket now: the bucket is not excluded from backups,
+    /// and some chain can be extended.
+    pub(crate) fn can_back_up_bucket_now(&self, name: &str) -> bool {
         let state = self.control.state();
         let can_advance = |destination| {
             let active_chain = state.sections.backup_chains.active(destination);
             active_chain.is_some_and(|(id, chain, _)| {
-                let conditions = self.conditions(id, chain);
+                let conditions = self.chain_conditions(id, chain);
                 !conditions.is_writer_failing
                     && !chain.waits_for_clock(conditions.now_ms)
                     && (conditions.is_writer_up || destination == Destination::S3)
@@ -504,7 +511,10 @@ impl Backups {
     /// Makes the next increments due at once, without waiting for them.
     pub(crate) async fn request_increment(&self) {
         if self.backed_up_until_ms().is_some() {
-            let _follows_on_schedule = self.propose(ChainCommand::RequestIncrement).await;
+            // A failure is ignored, because the next increment then still runs on schedule.
+            let _propose_result = self
+                .propose_chain_command(ChainCommand::RequestIncrement)
+                .await;
         }
     }
 
@@ -523,7 +533,8 @@ impl Backups {
                 "increments wait for the next full backup".to_owned(),
             ));
         }
-        self.propose(ChainCommand::RequestIncrement).await?;
+        self.propose_chain_command(ChainCommand::RequestIncrement)
+            .await?;
 
         let request_count = self.control.state().sections.backup_chains.request_count;
         let deadline = MonotonicTime::now() + REQUESTED_INCREMENT_TIMEOUT;

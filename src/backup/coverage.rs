@@ -25,8 +25,8 @@ const EVALUATION_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(600);
 const POLL_INTERVAL_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
 /// How long a node must have been running with data before it makes its first default backup. The
-/// delay lets the cluster collect more than its first key, and outlasts the period in which a new
-/// release may be rolled back.
+/// delay lets the cluster store more than its first key. It is also longer than the period in which
+/// a new release may be rolled back.
 ///
 /// A default backup is one that is stored in the data directory because no destination is
 /// configured.
@@ -78,14 +78,14 @@ struct PollResult {
 /// times are wall clock times.
 #[derive(Debug, Clone, Copy, Default)]
 struct CoverageTracker {
-    /// Since when the cluster has needed backups, which means that it has data and automatic
-    /// backups are on. Initially the time of the node's start.
+    /// When the cluster began to need backups. It needs them while it has data and automatic
+    /// backups are on. The initial value is the node's start time.
     backup_needed_since_ms: u64,
     last_checked_ms: u64,
     has_data: bool,
     last_poll: Option<PollResult>,
     state: CoverageState,
-    /// Whether the backup scheduler has been woken since a backup became necessary.
+    /// Whether the scheduler has been woken for the backup that is currently due.
     has_woken_scheduler: bool,
 }
 
@@ -111,7 +111,7 @@ impl CoverageTracker {
     ) -> CoverageState {
         // A running backup normally makes the state `Pending`. But it does not end the state
         // `Missing`: the backup may still fail, so the alarm for a missing backup must stay raised.
-        let may_be_running = self.state != CoverageState::Missing
+        let awaits_running_backup = self.state != CoverageState::Missing
             && self.last_poll.is_none_or(|poll| poll.is_backup_running);
 
         if !are_backups_enabled {
@@ -120,7 +120,7 @@ impl CoverageTracker {
             CoverageState::Recent
         } else if !self.has_data {
             CoverageState::Empty
-        } else if may_be_running
+        } else if awaits_running_backup
             || now_ms < self.backup_needed_since_ms + millis(MISSING_GRACE_PERIOD)
         {
             CoverageState::Pending
@@ -218,7 +218,8 @@ impl Coverage {
         }
     }
 
-    pub fn record_upload(&self, newest_ms: u64) {
+    /// Stores the time of the newest backup in S3, or 0 for none. Requests a poll if it changed.
+    pub fn set_newest_upload_ms(&self, newest_ms: u64) {
         if self.newest_upload_ms.swap(newest_ms, Ordering::Relaxed) != newest_ms {
             self.request_poll();
         }
@@ -245,9 +246,9 @@ impl Backups {
 
         let mut tracker = self.coverage.tracker.lock();
         tracker.has_data = has_data;
-        // While no backup is needed, advance `backup_needed_since_ms`, but only to the previous
-        // check. `has_data` is derived from key counts that lag, so it may miss data written since
-        // then.
+        // While no backup is needed, `backup_needed_since_ms` advances to the time of the previous
+        // check. It does not advance to `now_ms`, because `has_data` comes from key counts that
+        // lag, and may miss data written since that check.
         let previous_check_ms = std::mem::replace(&mut tracker.last_checked_ms, now_ms);
         if !are_backups_enabled || !has_data {
             tracker.backup_needed_since_ms = previous_check_ms;
@@ -255,13 +256,11 @@ impl Backups {
         tracker.backup_needed_since_ms = tracker.backup_needed_since_ms.min(now_ms);
         tracker.state = tracker.evaluate(are_backups_enabled, interval, now_ms);
 
-        let is_backup_needed = tracker.state == CoverageState::Missing
+        let is_backup_due = tracker.state == CoverageState::Missing
             || tracker
                 .default_backup_due_ms(rotation_position, u64::MAX)
                 .is_some_and(|at_ms| at_ms <= now_ms);
-        if !std::mem::replace(&mut tracker.has_woken_scheduler, is_backup_needed)
-            && is_backup_needed
-        {
+        if !std::mem::replace(&mut tracker.has_woken_scheduler, is_backup_due) && is_backup_due {
             self.coverage.backup_needed.notify_one();
         }
         *tracker
@@ -298,7 +297,7 @@ impl Backups {
         let previous_poll = previous_poll.unwrap_or_default();
         let backup_times_ms = machines
             .iter()
-            .filter_map(MachineBackups::newest_ms)
+            .filter_map(MachineBackups::newest_backup_ms)
             .chain(previous_poll.newest_backup_ms);
         tracker.last_poll = Some(PollResult {
             polled_at_ms: now_ms,
@@ -486,12 +485,12 @@ mod tests {
             },
             CoverageState::Pending,
         );
-        for covered_tracker in [
+        for non_urgent_tracker in [
             with_running_backup,
             tracker_with_data(PollResult::default(), CoverageState::Recent),
         ] {
             assert_eq!(
-                covered_tracker.default_backup_due_ms(2, scheduled_ms),
+                non_urgent_tracker.default_backup_due_ms(2, scheduled_ms),
                 Some(scheduled_ms)
             );
         }

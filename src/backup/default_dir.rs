@@ -180,7 +180,7 @@ impl DefaultDir {
     pub fn obtainable_bytes(&self) -> io::Result<u64> {
         let (room_in_limit, room_on_disk) = self
             .usage()?
-            .room_after_freeing(self.all_but_preferred()?.1.iter().sum());
+            .room_after_freeing(self.backups_except_preferred()?.1.iter().sum());
         Ok(room_in_limit.min(room_on_disk))
     }
 
@@ -192,7 +192,7 @@ impl DefaultDir {
             return Ok(true);
         }
 
-        let (paths, sizes) = self.all_but_preferred()?;
+        let (paths, sizes) = self.backups_except_preferred()?;
         if sizes.iter().sum::<u64>() < shortfall {
             return Ok(false);
         }
@@ -238,7 +238,7 @@ impl DefaultDir {
     ) -> io::Result<io::Error> {
         let usage = self.usage()?;
         let (room_in_limit, room_on_disk) =
-            usage.room_after_freeing(self.all_but_preferred()?.1.iter().sum());
+            usage.room_after_freeing(self.backups_except_preferred()?.1.iter().sum());
         if room_on_disk < room_in_limit {
             let advice = "free some space, leave buckets out with `backup_without`, or set `backup_dir` or S3";
             return Ok(room::no_room_error(
@@ -263,7 +263,7 @@ impl DefaultDir {
     }
 
     /// Like [`Self::ranked_backups`], without the preferred backup.
-    fn all_but_preferred(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
+    fn backups_except_preferred(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
         let (mut paths, mut sizes) = self.ranked_backups()?;
         paths.pop();
         sizes.pop();
@@ -300,11 +300,14 @@ impl DefaultDir {
             }
         }
 
-        // The folders left in `folders` have no base any more, so they are deleted first. If a
-        // folder is spared, an entry of size 0 for it takes the last place, that of the preferred
-        // backup.
-        let spared_base = self.spared_folder.clone().map(|folder| (folder, 0));
-        Ok(folders.into_iter().chain(ranked).chain(spared_base).unzip())
+        // The remaining `folders` are orphans whose full backup is gone, so they are deleted first.
+        // A spared folder goes last, with size 0, so that it counts as the preferred backup.
+        let spared_entry = self.spared_folder.clone().map(|folder| (folder, 0));
+        Ok(folders
+            .into_iter()
+            .chain(ranked)
+            .chain(spared_entry)
+            .unzip())
     }
 }
 

@@ -1,4 +1,5 @@
-//! Computes the checksums of the files of a backup chain.
+//! Computes the checksums of the files in a backup chain (a full backup and the incremental backups
+//! that build on it).
 
 use ringfort_base::checksum::IncrementalSha256;
 use ringfort_proto::kv::backup::chain_files::Checksum;

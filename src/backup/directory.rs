@@ -187,9 +187,9 @@ impl Backups {
         if !self.is_default_dir(&schedule.dir) {
             return Some(slot_ms);
         }
-        // `coverage`, which tracks the whole cluster's backups, may ask for a default backup ahead
-        // of schedule. If this node already has a backup for the current slot, wait for the next
-        // slot anyway, because `coverage` polls and may not have seen that backup yet.
+        // `coverage` asks for a default backup ahead of schedule if the cluster has no recent
+        // backup. Ignore that request if this node already has a backup for the current slot.
+        // `coverage` learns of backups by polling, so it may not have seen that one yet.
         if newest_ms.is_some() && slot_ms > now_ms {
             return self
                 .coverage
@@ -298,10 +298,10 @@ impl Backups {
             let written_bytes = digest.bytes;
             digest.update(&chunk);
             let chunk_bytes = chunk.len() as u64;
-            // If this chunk does not fit, later attempts start only once `needed_bytes` are
-            // available. An overestimate would block a backup that fits, so add only 10 % to the
-            // bytes written. Extrapolating to the whole backup could overestimate, because buckets
-            // compress differently.
+            // `needed_bytes` is the free space that later attempts will require if this chunk does
+            // not fit. It adds only 10 % to the bytes written, because an overestimate would block
+            // a backup that fits. Extrapolating to the whole backup could overestimate, because
+            // buckets compress differently.
             let needed_bytes = written_bytes + written_bytes / 10 + chunk_bytes;
             let disk_space = disk_space.clone();
             let write_chunk = move || {
@@ -316,9 +316,9 @@ impl Backups {
 
             file = worker::run_blocking(ACTIVITY, move || write_chunk().map_err(to_node_error))
                 .await?
-                .map_err(|no_room_error| {
+                .map_err(|no_space_error| {
                     state.expected_bytes = Some(needed_bytes);
-                    to_node_error(no_room_error)
+                    to_node_error(no_space_error)
                 })?;
         }
 
@@ -480,7 +480,8 @@ impl BaseWriter for Backups {
     async fn clean_up(&self, state: &mut WriterState) {
         if let Some(path) = state.partial_path.take() {
             let remove = worker::run_blocking_io(ACTIVITY, move || fs::remove_file(path));
-            let _overwritten_by_the_next_attempt = remove.await;
+            // If the removal fails, the next attempt overwrites the file.
+            let _remove_result = remove.await;
         }
     }
 

@@ -48,7 +48,7 @@ pub(super) fn encrypt_stream(keys: &[AgeKey], mut plaintext: BodyChunks) -> io::
             }
             writer.finish().map(|_| take_ciphertext())
         };
-        let _receiver_dropped = sender.send(encrypt_all_chunks.await).await;
+        let _send_result = sender.send(encrypt_all_chunks.await).await;
     });
     Ok(chunks)
 }
@@ -75,10 +75,10 @@ pub struct DecryptedBackup<'r> {
 }
 
 /// Returns a reader of the decrypted backup. A file that is not encrypted is passed through, and
-/// `key_file` is ignored. Does blocking I/O.
+/// `key_file_bytes` is ignored. Does blocking I/O.
 pub fn decrypting_reader<'r>(
     mut file: impl Read + Send + 'r,
-    key_file: Option<&[u8]>,
+    key_file_bytes: Option<&[u8]>,
 ) -> Result<DecryptedBackup<'r>, DecryptError> {
     let mut magic_bytes = Vec::new();
     file.by_ref()
@@ -90,14 +90,14 @@ pub fn decrypting_reader<'r>(
 
     let is_encrypted = magic_bytes == age_key::MAGIC;
     let whole_file = Cursor::new(magic_bytes).chain(file);
-    match key_file {
+    match key_file_bytes {
         _ if !is_encrypted => Ok(DecryptedBackup {
             reader: Box::new(whole_file),
             public_keys: Vec::new(),
         }),
-        Some(key_file) => Ok(DecryptedBackup {
-            reader: Box::new(age_key::decrypt(key_file, whole_file)?),
-            public_keys: age_key::public_keys(key_file),
+        Some(key_file_bytes) => Ok(DecryptedBackup {
+            reader: Box::new(age_key::decrypt(key_file_bytes, whole_file)?),
+            public_keys: age_key::public_keys(key_file_bytes),
         }),
         None => Err(DecryptError::NoKeyFile),
     }

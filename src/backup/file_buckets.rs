@@ -64,11 +64,11 @@ impl FileHeader {
 
     /// Returns the file's key, and the options for uploading it again.
     pub fn parse(self) -> Result<(Key, UploadOptions), NodeError> {
-        let key = self.key.into_bytes().ok_or_else(damaged_error)?;
+        let key = self.key.into_bytes().ok_or_else(damaged_backup_error)?;
         let options = UploadOptions {
             content_type: self.content_type,
             expected_size: Some(self.size),
-            expected_sha256: Some(codec::from_hex(&self.sha256).ok_or_else(damaged_error)?),
+            expected_sha256: Some(codec::from_hex(&self.sha256).ok_or_else(damaged_backup_error)?),
             original_upload_ms: time::parse_rfc3339(&self.uploaded_at),
             ..UploadOptions::default()
         };
@@ -76,12 +76,12 @@ impl FileHeader {
     }
 }
 
-fn damaged_error() -> NodeError {
+fn damaged_backup_error() -> NodeError {
     refusal_error("the backup is damaged: one of its files does not match its SHA-256")
 }
 
 fn decode_base64(text: &str) -> Result<Vec<u8>, NodeError> {
-    codec::from_base64(text).ok_or_else(damaged_error)
+    codec::from_base64(text).ok_or_else(damaged_backup_error)
 }
 
 /// Writes `bucket_header` and then all files of the bucket.
@@ -193,7 +193,7 @@ impl FileVerifier {
         if let Record::Bytes(text) = record {
             self.0
                 .as_mut()
-                .ok_or_else(damaged_error)?
+                .ok_or_else(damaged_backup_error)?
                 .1
                 .update(&decode_base64(text)?);
             return Ok(());
@@ -217,12 +217,12 @@ impl FileVerifier {
         if is_intact {
             Ok(())
         } else {
-            Err(damaged_error())
+            Err(damaged_backup_error())
         }
     }
 }
 
-/// Uploads the files of a backup. Its methods block.
+/// Uploads the files of a backup during a restore. Its methods block the calling thread.
 pub(super) struct Uploader {
     files: Arc<Files>,
     /// Sends the content of the current file to its upload.
@@ -250,7 +250,7 @@ impl Uploader {
             let send_result = self
                 .body_sender
                 .as_ref()
-                .ok_or_else(damaged_error)?
+                .ok_or_else(damaged_backup_error)?
                 .blocking_send(Ok(decode_base64(text)?.into()));
             // The send fails only if the upload has ended early. Wait for the upload, in order to
             // return its error.

@@ -115,14 +115,15 @@ pub(super) fn remove_partial_files(dir: &Path) -> io::Result<()> {
         name.starts_with("ringfort-")
             && Path::new(name)
                 .extension()
-                .is_some_and(|it| it == PARTIAL_EXTENSION)
+                .is_some_and(|extension| extension == PARTIAL_EXTENSION)
     };
     file_sizes(dir, is_partial)?
         .iter()
         .try_for_each(|(name, _)| remove(&dir.join(name)))
 }
 
-/// Deletes a backup with its sidecar and its increments. Any of them may be gone already.
+/// Deletes a backup, its sidecar, and the incremental backups that build on it. Missing files are
+/// not an error.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     let remove_file = |path: &Path| match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -209,7 +210,8 @@ pub(super) fn publish(
     prune_superseded(schedule, identity, new_summary)
 }
 
-/// Syncs a directory. Some network file systems cannot, so the errors that they return are ignored.
+/// Syncs a directory. Some network file systems do not support that, so the errors `InvalidInput`
+/// and `Unsupported` are ignored.
 pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     let unsupported = [io::ErrorKind::InvalidInput, io::ErrorKind::Unsupported];
     match File::open(dir)?.sync_all() {

@@ -67,9 +67,9 @@ use ringfort_proto::sources;
 /// numbers. Format 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`.
 /// Format 5 adds `archives`.
 pub const NEWEST_FORMAT: u32 = 5;
-/// The format version that a backup declares if it has no `archives` line, so that older clusters
-/// can restore it. A cluster can restore archives only from level 4 of its internal data format,
-/// which is unrelated to the backup format's version.
+/// The format version that a backup declares if it has no `archives` line. Older clusters can
+/// restore such a backup. Restoring archives requires level 4 of the cluster's internal data
+/// format, which is numbered independently of the backup format.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
 
 /// The newest version of the format of increments.
@@ -196,7 +196,7 @@ pub(crate) fn append_deletion(lines: &mut Vec<u8>, key: &Key) -> io::Result<()> 
 }
 
 /// The key of a value line, and whether the line deletes it. The value is not parsed.
-pub(crate) fn key_and_is_deletion(line: &[u8]) -> Option<(Vec<u8>, bool)> {
+pub(crate) fn parse_key_and_deletion_flag(line: &[u8]) -> Option<(Vec<u8>, bool)> {
     let (to_key, rest): (fn(String) -> SavedKey, _) = match line.strip_prefix(b"{\"key\":") {
         Some(rest) => (SavedKey::Key, rest),
         None => (SavedKey::KeyB64, line.strip_prefix(b"{\"key_b64\":")?),
@@ -336,6 +336,7 @@ pub enum Record {
     },
     /// Like [`Record::Versions`], for the changed values of each bucket.
     HighestVersions(BTreeMap<u32, u64>),
+    /// A sink's delivery progress, which cancels earlier `undelivered` lines.
     Delivered(SavedProgress),
 }
 

@@ -2,8 +2,9 @@
 //! interrupting service. Each key is read from a read quorum, so the backup contains every write
 //! that was acknowledged before it began.
 //!
-//! If the cluster has an app or a queue, the backup reads from a snapshot. Both move pending work
-//! between keys, and a scan of the live data would miss work that moves to an already scanned key.
+//! If the cluster has an app or a queue, the backup reads from a snapshot. Apps and queues move
+//! pending work between keys, and a scan of the live data would miss work that moves to an already
+//! scanned key.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -218,8 +219,9 @@ impl Backups {
             .await
     }
 
-    /// Starts an automatic backup. If incremental backups will build on it, also returns their new
-    /// chain. The caller must complete that chain once the backup is stored.
+    /// Starts an automatic backup. If incremental backups will build on it, also returns a new
+    /// chain (a full backup and its increments). The caller must complete the chain once the backup
+    /// is stored.
     async fn start_automatic_backup(
         &self,
         destination: Destination,
@@ -468,9 +470,9 @@ struct BucketOutput<'o> {
 }
 
 impl BucketOutput<'_> {
-    /// Runs `write_chunk` on a blocking thread, and sends the compressed output. A busy node then
-    /// pauses the backup for as long as the chunk took. That time is measured from `started_at`,
-    /// when the caller began to read the chunk.
+    /// Runs `write_chunk` on a blocking thread, and sends the compressed output. If the node is
+    /// busy, then pauses for as long as it took to read and write the chunk. `started_at` is when
+    /// the caller began to read it.
     async fn write(
         &self,
         mut writer: Writer,
@@ -575,9 +577,9 @@ async fn save_planned_bucket(
     Ok(writer)
 }
 
-/// Writes a bucket's header and values. If `min_timestamp` is set, also writes a
-/// [`Record::Versions`] line with the values' highest timestamp, or with `min_timestamp` if that is
-/// higher. `min_timestamp` is the bucket's lower bound for the timestamps of new writes.
+/// Writes a bucket's header and values. `min_timestamp` is the bucket's lower bound for the
+/// timestamps of new writes. If it is set, a [`Record::Versions`] line follows, which holds the
+/// greater of `min_timestamp` and the values' highest timestamp.
 async fn save_header_and_values(
     mut writer: Writer,
     header: Record,
@@ -644,6 +646,7 @@ async fn next_undelivered(
     }
 }
 
+/// Writes every stored version of every document.
 async fn save_documents(
     mut writer: Writer,
     service: &DocumentService,

@@ -14,8 +14,8 @@ use ringfort_store::partition::open::DiskStore;
 /// for active requests alone would miss most of them.
 const BUSY_WINDOW: Duration = Duration::from_secs(1);
 /// The maximum pause after each chunk of the backup. A pause normally lasts as long as the chunk
-/// took to produce. If producing it took longer than this limit, the time was mostly spent waiting
-/// for another node. Waiting puts no load on this node, so it needs no matching pause.
+/// took to produce. A chunk that took longer than this limit has mostly waited for another node,
+/// which puts no load on this node.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Throttle {

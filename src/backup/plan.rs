@@ -13,8 +13,8 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind, PartitionBy};
 use ringfort_runtime::control::view::View;
 use ringfort_store::partition::open::DiskStore;
 
-/// The fixed part of the weight of each row (a value or a file chunk). A *weight* estimates the
-/// time to save or restore data, as the number of bytes that take equally long.
+/// The fixed overhead of each row (a value or a file chunk), as a weight. A *weight* is the
+/// estimated cost of saving or restoring data, in bytes: one row costs as much as this many bytes.
 pub(super) const ROW_WEIGHT: u64 = 500;
 /// A bucket up to this weight counts as small. It is saved in about a second.
 const SMALL_BUCKET_WEIGHT_MAX: u64 = 50_000_000;
@@ -49,8 +49,8 @@ impl PlannedBucket {
 /// Returns the buckets to save, in order. Small buckets, queues and buckets of app objects (an
 /// app's persistent state) come first, because a restore needs them first.
 ///
-/// Among the large buckets, file buckets go first. This gives clients less time to delete a file,
-/// and a deleted file is much slower to read from the backup's snapshot.
+/// Among the large buckets, file buckets go first, so that clients delete fewer files before those
+/// are saved. A file that is deleted after the backup's snapshot is much slower to read.
 pub(super) fn select_buckets(
     view: &View,
     store: &DiskStore,

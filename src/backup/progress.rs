@@ -146,6 +146,7 @@ impl Job {
     }
 }
 
+/// The backups and restores that are running on this node.
 #[derive(Default)]
 pub(super) struct Jobs(Mutex<Vec<Weak<Job>>>);
 

@@ -184,7 +184,7 @@ impl RestoreOptions {
     /// Refuses to restore a bucket of app objects (stateful instances of the app's classes) if the
     /// app keeps running and its objects can write to other buckets. An object may generate keys
     /// from a counter, so a restored, older counter would make it overwrite newer values.
-    fn check_app_is_stopped(&self, state: &State) -> Result<(), NodeError> {
+    fn check_objects_cannot_overwrite(&self, state: &State) -> Result<(), NodeError> {
         let is_suspended = self.suspends_app || state.sections.site_app_state.is_suspended;
         let objects_bucket = self
             .target_bucket()
@@ -307,13 +307,13 @@ impl Backups {
             worker::run_blocking("reading a backup", read_backup).await?;
 
         self.control.raft.catch_up().await?;
-        options.check_app_is_stopped(&self.control.state())?;
+        options.check_objects_cannot_overwrite(&self.control.state())?;
         let (options, replaced_bucket) = options.redirect_to_staging(&self.control.state());
         if let Some(name) = &replaced_bucket {
             for saved_bucket in contents
                 .buckets
                 .iter_mut()
-                .filter(|it| options.includes_bucket(&it.header.name))
+                .filter(|saved| options.includes_bucket(&saved.header.name))
             {
                 in_place::adopt_existing_definition(
                     &self.control.state(),
@@ -484,8 +484,9 @@ impl Restore {
             backups.save_before_replacing(name, report).await;
         }
 
-        // Two steps must come before any setting, task or value is restored. First, promote the
-        // cluster or mark it as a copy. Second, set up the encryption of its own backups.
+        // Two steps must come before any setting, task or value is restored:
+        // - Promote the cluster, or mark it as a copy.
+        // - Set up the encryption of the backups that the restored cluster will make.
         if options.promotes_cluster {
             backups.promote(caller).await?;
         } else if self.restores_definitions() {
@@ -504,8 +505,9 @@ impl Restore {
             // Restore the access tokens before the values, so that a device gets 503 and retries,
             // instead of getting 401 and giving up.
             //
-            // If the buckets could not be closed, the tokens would let devices read half-filled
-            // buckets, so `restore_definitions` restores the tokens after the values.
+            // The buckets stay open if the cluster's bucket limit leaves no room for the marker
+            // bucket that closes them. The tokens would then let devices read half-filled buckets,
+            // so `restore_definitions` restores them after the values.
             if lock.has_closed_buckets() {
                 backups.restore_access(caller, contents, report).await?;
             }
@@ -582,7 +584,8 @@ impl Restore {
             .collect())
     }
 
-    /// Clients can write to a bucket that could not be closed, and their values must stay.
+    /// Whether a restored value replaces an existing value. It does not if the buckets could not be
+    /// closed, because clients may then have written newer values during the restore.
     fn existing_value_policy(&self) -> ExistingValuePolicy {
         if self.lock.has_closed_buckets() {
             ExistingValuePolicy::Replace
@@ -615,9 +618,9 @@ impl Restore {
 
         let row_count = targets
             .iter()
-            .map(|it| it.saved.lines.end.line_count - it.saved.lines.start.line_count)
+            .map(|target| target.saved.lines.end.line_count - target.saved.lines.start.line_count)
             .sum();
-        let client_tx = progress_tx.clone();
+        let client_probe_tx = progress_tx.clone();
         let mut import_writer = targets.first().map(|first_target| {
             ImportWriter::new(
                 backups.kv.clone(),
@@ -649,7 +652,7 @@ impl Restore {
             }
             let filled_buckets = stage
                 .iter()
-                .map(|it| (it.saved.header.name.clone(), it.bucket.clone()))
+                .map(|target| (target.saved.header.name.clone(), target.bucket.clone()))
                 .collect();
 
             // Attach the sinks only after the values are stored. Otherwise each restored value
@@ -679,7 +682,7 @@ impl Restore {
             describe_rejected_rows(&import_report).first(),
         ) {
             (None, _) => runtime.block_on(lock.finish(&final_stage_buckets))?,
-            (Some(_), None) if client_tx.is_closed() => return Err(NodeError::Unconfirmed),
+            (Some(_), None) if client_probe_tx.is_closed() => return Err(NodeError::Unconfirmed),
             (Some(name), None) => {
                 // The values were written to a staging bucket, which now replaces the bucket
                 // `name`. The app sees the restored values only after this switch, so it need not

@@ -92,14 +92,15 @@ pub(super) enum DestinationSpace {
 pub(super) struct OwnIncrements {
     dir: PathBuf,
     identity: NodeIdentity,
-    sizes: folder::FolderSizeCache,
+    folder_sizes: folder::FolderSizeCache,
+    /// A folder that must not be deleted to make room.
     spared_folder: Option<PathBuf>,
 }
 
 impl OwnIncrements {
     /// The folders that may be deleted, the oldest first, with their sizes.
     fn deletable_folders(&self) -> io::Result<Vec<(PathBuf, u64)>> {
-        let mut folders = self.sizes.measure(&self.dir)?;
+        let mut folders = self.folder_sizes.measure(&self.dir)?;
         folders.retain(|path, _| Some(path) != self.spared_folder.as_ref());
         let bases = files::list_local_backups(&self.dir, &self.identity)?;
         Ok(bases
@@ -136,7 +137,7 @@ impl Backups {
             let increments = OwnIncrements {
                 dir: dir.to_owned(),
                 identity: self.cluster.identity.clone(),
-                sizes: self.chains.folder_sizes.clone(),
+                folder_sizes: self.chains.folder_sizes.clone(),
                 spared_folder: None,
             };
             DestinationSpace::Configured(SpaceBudget::new(dir, &self.disk, &self.store), increments)

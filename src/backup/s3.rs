@@ -58,8 +58,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// header of an encrypted file.
 const HEADER_BYTES: usize = 64 * 1024;
 const BUFFERED_CHUNKS_MAX: usize = 16;
-/// In a backup's name, this suffix means that the backup has only definitions, and no stored
-/// values.
+/// In a backup's name, this suffix means that the backup has no stored values. It holds only
+/// definitions, such as those of buckets, users and tokens.
 const EMPTY_SUFFIX: &str = ".empty";
 
 pub struct S3Backups {
@@ -155,7 +155,7 @@ impl Backups {
     }
 }
 
-/// Limits the time of a listing for which a caller waits.
+/// Awaits `listing`, and fails if it takes longer than `LIST_TIMEOUT`.
 pub(crate) async fn with_list_timeout<T>(
     listing: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, NodeError> {
@@ -356,11 +356,11 @@ impl Subsystem for S3Backups {
 
     fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         let remedy = "`ringfort config test s3` checks every machine. Fix the cause; the cluster tries again by itself.";
-        let to_finding = |why| {
+        let to_finding = |reason| {
             Finding::new(
                 Code::BackupFailed,
                 this_node,
-                format!("It could not upload a backup: {why}."),
+                format!("It could not upload a backup: {reason}."),
                 remedy,
             )
         };

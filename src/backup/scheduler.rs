@@ -23,18 +23,19 @@ pub trait BaseWriter: Send + Sync + 'static {
 
     /// A directory, or a folder in S3.
     type Location: Sync;
-    /// What carries over from one attempt to the next.
+    /// The writer's state, which is kept between backup attempts.
     type State: Send;
 
     fn backups(&self) -> &Backups;
 
-    /// `None` if the node writes no backups to this destination.
+    /// Returns this destination's schedule, or `None` if the node writes no backups to it.
     fn schedule(settings: &Settings) -> Option<&Schedule<Self::Location>>;
 
-    /// Whether a setting of this destination differs.
+    /// Whether any setting of this destination differs between `previous` and `current`.
     fn has_destination_changed(previous: &Settings, current: &Settings) -> bool;
 
-    /// Starts over with the `current` settings. `previous` is `None` when the worker starts.
+    /// Creates a fresh writer state for the `current` settings. `previous` is `None` when the
+    /// worker starts.
     fn reset(
         &self,
         previous: Option<&Settings>,
@@ -62,13 +63,14 @@ pub trait BaseWriter: Send + Sync + 'static {
     /// Deletes what a failed or cancelled attempt has left at the destination.
     fn clean_up(&self, state: &mut Self::State) -> impl Future<Output = ()> + Send;
 
-    /// Whether the destination has caused this error. Such an error is reported on the first failed
-    /// attempt, and other errors only from the second.
+    /// Whether the destination has caused `error`. Such an error is reported immediately. Other
+    /// errors are reported only from the second consecutive failure.
     fn is_destination_error(schedule: &Schedule<Self::Location>, error: &NodeError) -> bool;
 
     fn retry_delay(schedule: &Schedule<Self::Location>, failure: &Failure) -> Duration;
 }
 
+/// What the scheduler passes to the writer for one backup attempt.
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt {
     /// False during the delay after a failure, and during the restore of a whole cluster.
@@ -94,7 +96,8 @@ pub struct Failure {
     pub duration: Duration,
 }
 
-/// The state of one destination's schedule since its settings last changed.
+/// The health of one destination's scheduled backups. It is reset when the destination's settings
+/// change.
 #[derive(Clone)]
 pub(crate) struct ScheduleStatus {
     pub started_at: MonotonicTime,
@@ -127,7 +130,8 @@ impl Backups {
         }
     }
 
-    /// Why the full backups or increments of a destination fail or are overdue.
+    /// Describes why a destination's full backups or increments are failing or overdue. Returns
+    /// `None` if there is no problem.
     pub(crate) fn schedule_failure<Location>(
         &self,
         destination: Destination,
@@ -179,8 +183,9 @@ impl<W: BaseWriter> Scheduler<W> {
         schedule: &Schedule<W::Location>,
         run: &mut SchedulerRun<W::State>,
     ) {
-        // A restore defers the backup, but does not hold back the alarm for an overdue one. The
-        // restored buckets may already accept writes, and no backup covers those writes.
+        // A restore of the whole cluster defers the backup, but the alarm for an overdue backup can
+        // still be raised. The alarm is needed because the restored buckets may already accept
+        // writes, which no backup covers.
         let is_restoring = self
             .0
             .backups()
@@ -247,11 +252,11 @@ impl<W: BaseWriter> Worker<Option<SchedulerRun<W::State>>> for Scheduler<W> {
     const NAME: &str = W::NAME;
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, progress: &mut Option<SchedulerRun<W::State>>) -> Wake {
+    async fn work(self: &Arc<Self>, current_run: &mut Option<SchedulerRun<W::State>>) -> Wake {
         let backups = self.0.backups();
         let settings = backups.configuration.current();
 
-        if let Some(run) = progress
+        if let Some(run) = current_run
             && !Self::must_reset(&run.settings, &settings)
         {
             let Some(schedule) = W::schedule(&settings) else {
@@ -263,9 +268,9 @@ impl<W: BaseWriter> Worker<Option<SchedulerRun<W::State>>> for Scheduler<W> {
 
         *self.status().lock() = ScheduleStatus::default();
         backups.coverage.request_poll();
-        let previous_settings = progress.as_ref().map(|run| &*run.settings);
+        let previous_settings = current_run.as_ref().map(|run| &*run.settings);
         let writer_state = self.0.reset(previous_settings, &settings).await;
-        *progress = Some(SchedulerRun {
+        *current_run = Some(SchedulerRun {
             settings,
             writer_state,
             failure_count: 0,
@@ -274,16 +279,16 @@ impl<W: BaseWriter> Worker<Option<SchedulerRun<W::State>>> for Scheduler<W> {
         Wake::After(W::first_check_delay())
     }
 
-    async fn signal(&self, progress: &mut Option<SchedulerRun<W::State>>) {
-        let Some(run) = progress else { return };
+    async fn signal(&self, current_run: &mut Option<SchedulerRun<W::State>>) {
+        let Some(run) = current_run else { return };
         tokio::select! {
             () = self.wait_for_settings_change(&run.settings) => {}
             () = self.0.wait_until_backup_needed() => {}
         }
     }
 
-    async fn finish(self: &Arc<Self>, progress: &mut Option<SchedulerRun<W::State>>) {
-        if let Some(run) = progress {
+    async fn finish(self: &Arc<Self>, current_run: &mut Option<SchedulerRun<W::State>>) {
+        if let Some(run) = current_run {
             self.0.clean_up(&mut run.writer_state).await;
         }
     }

@@ -67,8 +67,8 @@ pub struct MachineBackups {
     #[serde(default)]
     #[serde(rename = "newest")]
     pub newest_backup_at: Option<String>,
-    /// The disk space that the machine's default backups use. Those are the backups in its data
-    /// directory. Null if the machine has no such backups and creates none.
+    /// The disk space used by the backups in the default location, the machine's data directory.
+    /// Null if the machine has no backups there and creates none there.
     #[serde(default)]
     pub default_space: Option<BackupSpace>,
 }
@@ -101,7 +101,7 @@ impl MachineBackups {
     }
 
     /// The start time of the newest backup that this machine reports, in Unix milliseconds.
-    pub(super) fn newest_ms(&self) -> Option<u64> {
+    pub(super) fn newest_backup_ms(&self) -> Option<u64> {
         let newest_time = if self.mode.is_some() {
             self.newest_backup_at.as_ref()?
         } else {
@@ -116,8 +116,8 @@ impl MachineBackups {
 struct LocalFiles {
     /// Each backup with its time in milliseconds, newest first.
     backups: Vec<(u64, BackupFile)>,
-    /// The times of the backups in the schedule's directory that this machine created for this
-    /// cluster.
+    /// The times of the backups in the schedule's directory, in milliseconds. Includes only the
+    /// backups that this machine created for this cluster.
     schedule_dir_times: Vec<u64>,
     /// Like `schedule_dir_times`, for the default backup directory inside the data directory.
     default_dir_times: Vec<u64>,
@@ -243,7 +243,9 @@ impl Backups {
                     .collect();
                 status.default_space = default_space;
                 status.next = schedule
-                    .and_then(|it| self.next_backup_at_ms(&it, schedule_dir_times, now_ms))
+                    .and_then(|schedule| {
+                        self.next_backup_at_ms(&schedule, schedule_dir_times, now_ms)
+                    })
                     .map(time::rfc3339);
             }
             Err(why) => status.failure = Some(why),
@@ -260,13 +262,14 @@ impl Backups {
         Schedule { dir, .. }: Schedule,
     ) -> Result<String, DirectoryTestError> {
         let is_in_data_dir = self.is_in_data_dir(&dir);
-        let path = dir.join(format!("ringfort-{}.test", self.cluster.identity.name));
+        let test_file = dir.join(format!("ringfort-{}.test", self.cluster.identity.name));
         let dir_text = dir.display().to_string();
         let destination_space = self.destination_space(&dir);
         let write_test_file = move || {
-            let sync_result = files::create(&path, is_in_data_dir).and_then(|file| file.sync_all());
+            let sync_result =
+                files::create(&test_file, is_in_data_dir).and_then(|file| file.sync_all());
             let space_result = sync_result
-                .and_then(|()| fs::remove_file(&path))
+                .and_then(|()| fs::remove_file(&test_file))
                 .and_then(|()| destination_space.obtainable_bytes());
             Ok(space_result.map(|bytes| {
                 if bytes >> 20 == 0 {
@@ -283,13 +286,13 @@ impl Backups {
             .map_err(DirectoryTestError::NoRoom)?;
         Ok(format!(
             "it can write in {dir_text}, where {free_mib} MiB are free; {}",
-            self.describe_contents()
+            self.describe_encryption_and_exclusions()
         ))
     }
 
     /// Describes whether backups are encrypted and which buckets they omit, for the result of a
     /// settings test.
-    pub(super) fn describe_contents(&self) -> String {
+    pub(super) fn describe_encryption_and_exclusions(&self) -> String {
         let settings = self.configuration.current();
         let excluded_buckets = self.excluded_buckets();
         let negation = if settings.backup_keys.is_empty() {

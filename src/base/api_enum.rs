@@ -2,7 +2,8 @@
 
 /// Declares an enum whose variants are strings in JSON and in the OpenAPI schema. An extra variant,
 /// `Newer`, holds any unknown string, so that the CLI can show values from a node of a newer
-/// release. `else Name` after the enum gives that variant another name.
+/// release. To give the extra variant another name, write `else OtherName` after the enum's closing
+/// brace.
 #[macro_export]
 macro_rules! api_enum {
     ($(#[$attribute:meta])* pub enum $name:ident $variants:tt) => {

@@ -285,19 +285,19 @@ mod tests {
     #[test]
     fn the_cgroup_is_found_on_v1_and_v2_hosts_and_in_their_containers() {
         let dir = tempfile::tempdir().unwrap();
-        let mount_root = dir.path();
+        let mount_dir = dir.path();
         let v1_mounts = |root: &str| {
             format!(
                 "30 20 0:26 / {0} ro,nosuid - tmpfs tmpfs ro,mode=755\n\
                  31 30 0:27 {root} {0}/cpu,cpuacct ro,nosuid master:11 - cgroup cgroup rw,cpu,cpuacct\n\
                  32 30 0:28 {root} {0}/memory ro,nosuid master:12 - cgroup cgroup rw,memory\n\
                  33 30 0:29 / {0}/unified rw - cgroup2 cgroup2 rw,nsdelegate\n",
-                mount_root.display()
+                mount_dir.display()
             )
         };
         let v2_mounts = format!(
             "30 20 0:26 / {}/unified ro,nosuid - cgroup2 cgroup rw,nsdelegate\n",
-            mount_root.display()
+            mount_dir.display()
         );
         let v1_membership =
             "12:cpu,cpuacct:/docker/1f2e\n4:memory:/docker/1f2e\n0::/system.slice/docker.service\n";
@@ -343,7 +343,7 @@ mod tests {
                 2,
             ),
         ] {
-            let group = mount_root.join(group);
+            let group = mount_dir.join(group);
             std::fs::create_dir_all(&group).unwrap();
             let found_groups = parse_cgroups(membership, &mounts, controller);
             assert_eq!(
@@ -352,8 +352,8 @@ mod tests {
                 "{case}: {found_groups:?}"
             );
         }
-        let v1_group = MemoryCgroup(mount_root.join("memory"));
-        let v2_group = MemoryCgroup(mount_root.join("unified"));
+        let v1_group = MemoryCgroup(mount_dir.join("memory"));
+        let v2_group = MemoryCgroup(mount_dir.join("unified"));
         std::fs::write(v1_group.path().join("memory.limit_in_bytes"), "268435456\n").unwrap();
         std::fs::write(
             v1_group.path().join("memory.oom_control"),

@@ -75,8 +75,8 @@ impl HmacKey {
         const BLOCK_BYTES: usize = 64;
         let hash_padded_key = |pad: u8| {
             let mut block = [pad; BLOCK_BYTES];
-            for (byte, key) in block.iter_mut().zip(key) {
-                *byte ^= key;
+            for (byte, key_byte) in block.iter_mut().zip(key) {
+                *byte ^= key_byte;
             }
             Sha256::new_with_prefix(block)
         };

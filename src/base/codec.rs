@@ -66,8 +66,9 @@ pub fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
     });
 }
 
-/// A postcard flavor (output sink) that appends to a `Vec`. postcard's own alternatives are slower:
-/// `to_extend` copies byte by byte, and its `Vec` flavor calls `memcpy` for each small number.
+/// A postcard flavor (output sink) that appends to a `Vec`. The alternatives in postcard are
+/// slower: `to_extend` copies byte by byte, and the built-in `Vec` flavor calls `memcpy` for each
+/// small number.
 struct AppendToVec<'b>(&'b mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for AppendToVec<'_> {

@@ -1,5 +1,5 @@
-//! Exit statuses (those of `sysexits.h`, plus Ringfort's own 3 to 5), and the only functions that
-//! end the process abruptly.
+//! Defines the exit statuses, and the only functions that may call `std::process::exit`. Statuses 3
+//! to 5 are Ringfort's own, and the others come from `sysexits.h`.
 
 /// An exit status. The numbers are part of the command line's contract.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -63,7 +63,7 @@ pub enum FileError {
 const CREDENTIAL_PREFIX: &str = "credential:";
 
 /// The file system types of `/proc` and `/sys` (`linux/magic.h`). Their files appear to be regular
-/// files, but reading one queries the kernel.
+/// files, but the kernel generates their content on each read.
 const KERNEL_FILE_SYSTEMS: [i64; 2] = [0x9fa0, 0x6265_6572];
 
 /// Resolves a path, or `credential:NAME` for a file in `$CREDENTIALS_DIRECTORY`.

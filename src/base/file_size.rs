@@ -29,8 +29,8 @@ pub fn explain_startup_failure(limit: Option<u64>) -> Option<String> {
     ))
 }
 
-/// If `limit` is too low, returns text for an error message. The text names the limit as the cause
-/// of failed writes.
+/// Returns text that names `limit` as the cause of failed writes, or `None` if the limit is high
+/// enough.
 pub fn explain_failed_writes(limit: Option<u64>) -> Option<String> {
     limit
         .filter(|limit| *limit < FILE_BYTES_NEEDED)
@@ -87,7 +87,7 @@ mod tests {
         );
         assert!(
             super::explain_error(&too_large, Some(16_384))
-                .is_some_and(|clause| clause.contains("larger than 16384 bytes"))
+                .is_some_and(|text| text.contains("larger than 16384 bytes"))
         );
     }
 }

@@ -55,13 +55,18 @@ mod word {
     pub const STAGE: usize = 1;
     pub const PROCESS_HEARTBEATS: usize = 2;
     pub const RUNTIME_HEARTBEATS: usize = 3;
+    /// The total number of bytes ever appended to the log ring.
     pub const LOG_END: usize = 4;
+    /// The total number of bytes ever appended to the event ring.
     pub const EVENT_END: usize = 5;
     pub const LAST_REPORTED_PANIC: usize = 6;
     /// A flag that the worker sets when it starts to read the supervisor's log lines.
     pub const SUPERVISOR_LOG_READER_FLAG: usize = 7;
+    /// The first of three words, each with the length of one slot's value.
     pub const SLOT_LENGTHS: usize = 8;
+    /// The first of the counters of running operations, one for each operation kind.
     pub const RUNNING_COUNTS: usize = 16;
+    /// The first of the counters of finished operations, one for each operation kind.
     pub const DONE_COUNTS: usize = 24;
 }
 
@@ -261,10 +266,10 @@ impl CrashBuffer {
             .into_iter()
             .take(OPERATION_KIND_COUNT)
             .enumerate()
-            .map(|(kind, what)| WorkInProgress {
+            .map(|(kind_index, what)| WorkInProgress {
                 what,
-                running: self.word(word::RUNNING_COUNTS + kind),
-                done: self.word(word::DONE_COUNTS + kind),
+                running: self.word(word::RUNNING_COUNTS + kind_index),
+                done: self.word(word::DONE_COUNTS + kind_index),
             });
         CrashContext {
             work_in_progress: work_in_progress.collect(),
@@ -576,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn task_polls_count_as_heartbeats_only_after_the_first_real_heartbeat() {
+    fn task_polls_count_as_heartbeats_only_after_the_first_periodic_heartbeat() {
         use crate::tasks::{self, Kind};
         let (supervisor_buffer, buffer) = buffer_handles();
         assert!(super::WORKER_BUFFER.set(buffer).is_ok());

@@ -75,7 +75,7 @@ pub const LIST_PAGE_MAX: usize = 1000;
 
 /// The maximum number of rows in one page of a console table. This fills two screens of a large
 /// display, and keeps the web page within its size limit.
-pub const PAGE_ROWS_MAX: usize = 100;
+pub const CONSOLE_PAGE_ROWS_MAX: usize = 100;
 
 /// The maximum size of an HTTP request's head: its request line and headers.
 pub const HEAD_BYTES_MAX: usize = 16 * 1024;
@@ -122,7 +122,7 @@ pub const LOAD_STEP_PERCENT: u8 = 25;
 /// suspicion that the peer is down.
 pub const FLAPS_WINDOW: Duration = Duration::from_secs(60);
 /// A peer counts as recently seen if its status arrived within this time. Every message carries the
-/// status, so it normally arrives several times a second. The window is shorter than the silence
+/// status, so it normally arrives several times a second. The window is shorter than the timeout
 /// after which a peer is declared down.
 pub const RECENT_CONTACT_WINDOW: Duration = Duration::from_secs(2);
 /// How long a new member has to send its first message before it is reported as down. It may still

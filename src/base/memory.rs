@@ -67,8 +67,9 @@ pub fn map_shared_words(file: &std::fs::File, word_count: usize) -> Option<&'sta
 
     // SAFETY: the mapping is page-aligned, `bytes` long, readable and writable, and is never
     // unmapped. Every bit pattern is a valid `AtomicU64`. Other writers, in this process or
-    // another, use atomics or write through the kernel, and atomics allow both. The file is sealed
-    // against shrinking (see `flight::create_buffer`), so no access faults.
+    // another, use atomic operations or system calls on the file. Both may change an atomic that is
+    // shared. The file is sealed against shrinking (see `flight::create_buffer`), so no access can
+    // fault.
     Some(unsafe { std::slice::from_raw_parts(address.cast::<AtomicU64>(), word_count) })
 }
 

@@ -22,9 +22,9 @@ pub const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 /// pause.
 const RESUME_WINDOW: Duration = Duration::from_millis(200);
 
-/// The time of the last heartbeat, in milliseconds. 0 means none.
+/// The time of the last heartbeat, encoded by `encode_time`. 0 means no heartbeat yet.
 static LAST_HEARTBEAT_MS: AtomicU64 = AtomicU64::new(0);
-/// When the last pause ended. 0 means none.
+/// When the last pause ended, encoded by `encode_time`. 0 means no pause yet.
 static LAST_PAUSE_END_MS: AtomicU64 = AtomicU64::new(0);
 /// How long the last pause lasted.
 static LAST_PAUSE_LENGTH_MS: AtomicU64 = AtomicU64::new(0);
@@ -58,7 +58,7 @@ pub fn start_heartbeat_thread() -> io::Result<()> {
 }
 
 /// Checks for a pause, and records one heartbeat. `last_poll_count` is the value that
-/// [`tasks::poll_count`] had at the previous heartbeat.
+/// [`tasks::async_poll_count`] had at the previous heartbeat.
 pub(crate) fn record_heartbeat(last_poll_count: &mut u64) {
     let _pause_count = pause_count();
     flight::record_process_heartbeat();
@@ -67,14 +67,14 @@ pub(crate) fn record_heartbeat(last_poll_count: &mut u64) {
     // A separate async task records the runtime's heartbeat, to detect a hung runtime. Under heavy
     // load that task can wait for seconds behind other tasks, although the runtime is not hung. So
     // count a poll of any task as a runtime heartbeat too.
-    let poll_count = tasks::poll_count();
+    let poll_count = tasks::async_poll_count();
     if std::mem::replace(last_poll_count, poll_count) != poll_count {
         flight::record_task_poll();
     }
 }
 
-/// Returns how many pauses this process has had, including a pause that has just ended. If the
-/// count has risen since a request arrived, the request predates a pause.
+/// Records a new pause if the last heartbeat is too old, and returns how many pauses this process
+/// has had. If the count has risen since a request arrived, the request predates a pause.
 #[must_use]
 pub fn pause_count() -> u64 {
     let last_heartbeat_ms = LAST_HEARTBEAT_MS.load(Ordering::SeqCst);

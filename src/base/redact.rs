@@ -48,7 +48,7 @@ pub fn without_credentials(text: &str) -> String {
             delimiter_index
                 + part
                     .get(delimiter_index..)
-                    .and_then(|c| c.chars().next())
+                    .and_then(|tail| tail.chars().next())
                     .map_or(1, char::len_utf8)
         });
         let (before, userinfo) = part.split_at(user_start);

@@ -5,9 +5,9 @@ use std::sync::OnceLock;
 
 use semver::Version;
 
-/// The oldest release that this release can work with, as a peer in the cluster or as its launcher.
-/// The launcher is the first process of `ringfort run`, and checks the node's health. An upgrade
-/// does not replace the launcher, so the launcher can be older than the node.
+/// The oldest release that this program supports in a peer or in its launcher. The launcher is the
+/// first process of `ringfort run`, and checks the node's health. It can be older than the node,
+/// because an upgrade does not replace it.
 pub const OLDEST_PEER: &str = "0.5.0";
 
 /// The environment variable that makes a debug build report a different release number, because

@@ -1,4 +1,4 @@
-//! Parses and formats sizes in the form that people type.
+//! Parses and formats byte sizes with binary units, such as `64MiB`.
 
 const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 const NO_LIMIT: &str = "none";
@@ -40,7 +40,7 @@ pub fn parse_limit(text: &str) -> Result<u64, ParseLimitError> {
     }
 }
 
-/// Formats a limit as [`parse_limit`] reads it, rounded up to whole KiB.
+/// Formats a size limit in the syntax of [`parse_limit`], rounded up to whole KiB.
 pub fn describe_limit(bytes: u64) -> String {
     let (unit_name, unit_bytes) = UNITS
         .into_iter()

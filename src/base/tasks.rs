@@ -1,6 +1,6 @@
 //! Collects statistics of async tasks: how many run, their busy time and their failures. All tasks
-//! with the same name form a group. Each crate's spawn function registers its tasks in one table of
-//! groups, which is global because the process has one runtime.
+//! with the same name form a group. The table of groups is global, because the process has one
+//! runtime, and every crate's spawn function registers its tasks there.
 //!
 //! The module is in the base crate so that low-level crates such as `net` and `control` can use it.
 
@@ -153,7 +153,7 @@ impl TaskGroup {
         );
     }
 
-    pub fn record_failure(&self, message: &str) {
+    pub fn record_panic(&self, message: &str) {
         self.failure_count.fetch_add(1, Ordering::Relaxed);
         let failure = TaskFailure {
             failed_at: WallTime::now(),
@@ -254,8 +254,7 @@ impl Drop for PollTimer<'_> {
         // Record a panic only for a short-lived task. Long-lived tasks record their own failures,
         // with the panic's message.
         if !self.has_returned && matches!(self.group.kind, Kind::Once | Kind::Blocking) {
-            self.group
-                .record_failure("a panic; the log has its message");
+            self.group.record_panic("a panic; the log has its message");
         }
     }
 }
@@ -271,7 +270,7 @@ pub fn running_count() -> usize {
 
 /// Returns the total number of task polls so far. Tasks on blocking threads are excluded, because
 /// they would show progress even while the async runtime hangs.
-pub fn poll_count() -> u64 {
+pub fn async_poll_count() -> u64 {
     let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
     groups
         .values()

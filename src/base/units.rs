@@ -83,7 +83,7 @@ pub fn two_unit_duration(ms: u64) -> String {
 
 /// Formats a duration exactly, in the largest unit that divides it: `30d`. [`parse_duration_ms`]
 /// accepts the result.
-pub fn short_duration(ms: u64) -> String {
+pub fn exact_duration(ms: u64) -> String {
     let units = [
         (86_400_000, "d"),
         (3_600_000, "h"),
@@ -143,7 +143,7 @@ mod tests {
     use super::{count, latency, parse_duration_ms, size};
 
     #[test]
-    fn sizes_are_in_the_unit_that_fits() {
+    fn sizes_counts_and_latencies_are_formatted_readably() {
         assert_eq!(
             [12_u64, 3500, 5_767_168].map(size),
             ["12 B", "3.4 KiB", "5.5 MiB"]

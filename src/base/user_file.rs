@@ -16,8 +16,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::file::Privacy;
 
-/// Linux's limits on the length of a file name and of a chain of symbolic links.
+/// Linux's limit on the length of a file name.
 const NAME_BYTES_MAX: usize = 255;
+/// Linux's limit on the length of a chain of symbolic links.
 const LINKS_MAX: usize = 40;
 
 /// The number of the inherited file descriptor that a path names, such as 1 for `/dev/stdout`.
@@ -150,7 +151,7 @@ impl Output {
         Self::open(path, Privacy::Public, true)
     }
 
-    /// Calls `on_chunk` with the content that an interrupted command has written.
+    /// Passes the content that an interrupted command has left in the `.part` file to `on_chunk`.
     pub fn read_existing_part(&mut self, mut on_chunk: impl FnMut(&[u8])) -> io::Result<()> {
         let mut chunk = vec![0; 64 * 1024];
         while matches!(self.kind, OutputKind::Staged { .. }) {
@@ -181,7 +182,7 @@ impl Output {
         match descriptor_number(&target) {
             _ if is_stdout(&target) => return duplicate_stream(io::stdout()).map(to_stream_output),
             Some(2) => return duplicate_stream(io::stderr()).map(to_stream_output),
-            _ if is_kernel_link(&target) => {
+            _ if is_magic_fd_link(&target) => {
                 return File::options()
                     .append(true)
                     .open(&target)
@@ -408,7 +409,7 @@ fn directory_of(path: &Path) -> &Path {
 
 /// Whether a path is a magic link to a file descriptor, such as `/proc/1/fd/1`. Only the kernel can
 /// follow it, because it may lead to a pipe.
-fn is_kernel_link(path: &Path) -> bool {
+fn is_magic_fd_link(path: &Path) -> bool {
     descriptor_number(path).is_some()
         || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
 }
@@ -432,24 +433,24 @@ fn check_ancestor_links(path: &Path) -> io::Result<()> {
 /// belongs to neither this user nor root is followed only if its owner also owns that file.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
-    let mut other_link_owners = Vec::new();
+    let mut untrusted_link_owners = Vec::new();
 
     for _ in 0..LINKS_MAX {
         check_ancestor_links(&path)?;
         let link_metadata = match fs::symlink_metadata(&path) {
             Ok(link_metadata)
-                if link_metadata.is_symlink() && !is_stdout(&path) && !is_kernel_link(&path) =>
+                if link_metadata.is_symlink() && !is_stdout(&path) && !is_magic_fd_link(&path) =>
             {
                 link_metadata
             }
             Ok(_) | Err(_) => {
-                check_link_owners(&path, &other_link_owners)?;
+                check_link_owners(&path, &untrusted_link_owners)?;
                 return Ok(path);
             }
         };
 
         if ![0, rustix::process::geteuid().as_raw()].contains(&link_metadata.uid()) {
-            other_link_owners.push(link_metadata.uid());
+            untrusted_link_owners.push(link_metadata.uid());
         }
 
         // Collecting the components removes a trailing slash. With the slash, `symlink_metadata`

@@ -160,7 +160,7 @@ pub async fn run_token_command(
             let Tokens { tokens } = client.get("/v1/tokens").await?;
             let matching_token = tokens
                 .iter()
-                .find(|it| it.name == *token || it.id.to_string() == *token);
+                .find(|candidate| candidate.name == *token || candidate.id.to_string() == *token);
             let matching_token =
                 matching_token.ok_or_else(|| Failure::not_found("token", token))?;
 

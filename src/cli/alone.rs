@@ -238,9 +238,9 @@ async fn run_command(
 
         let now = BootTime::now();
         if !causes.has_lost_lease {
-            let is_guard_updated =
+            let is_deadline_extended =
                 now < guard.deadline() && guard.extend(lease_end.get()).await.is_ok();
-            if !is_guard_updated
+            if !is_deadline_extended
                 || is_renewal_refused.get()
                 || now + grace_period >= lease_end.get()
             {

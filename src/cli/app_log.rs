@@ -33,14 +33,14 @@ pub(crate) async fn print_logs(client: &Client, follow: bool, as_json: bool) -> 
         let page: LogView = client
             .get(&format!("/v1/app/logs?after={}", previous_page.next))
             .await?;
-        for silent_machine in page
+        for unresponsive_machine in page
             .unanswered
             .iter()
-            .filter(|it| !previous_page.unanswered.contains(it))
+            .filter(|machine| !previous_page.unanswered.contains(machine))
         {
             output::note(format_args!(
                 "{} is left out: {}",
-                silent_machine.machine, silent_machine.why
+                unresponsive_machine.machine, unresponsive_machine.why
             ));
         }
         for line in &page.lines {

@@ -250,16 +250,19 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
             "S3, other cluster"
         }
     };
-    let s3_rows = s3_backups
-        .iter()
-        .flatten()
-        .flatten()
-        .map(|it| (s3_location(it.of_this_cluster), &it.at, it.bytes, &it.name));
+    let s3_rows = s3_backups.iter().flatten().flatten().map(|backup| {
+        (
+            s3_location(backup.of_this_cluster),
+            &backup.at,
+            backup.bytes,
+            &backup.name,
+        )
+    });
     let machine_rows = machines.iter().flat_map(|machine| {
         machine
             .backups
             .iter()
-            .map(|it| (&*machine.machine, &it.at, it.bytes, &it.name))
+            .map(|backup| (&*machine.machine, &backup.at, backup.bytes, &backup.name))
     });
     let rows: Vec<_> = s3_rows.chain(machine_rows).collect();
     if !rows.is_empty() {
@@ -286,7 +289,7 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
 
     for bucket in machines
         .iter()
-        .flat_map(|it| &it.without)
+        .flat_map(|machine| &machine.without)
         .collect::<std::collections::BTreeSet<_>>()
     {
         output::note(format_args!(
@@ -304,10 +307,10 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
             output::note(format_args!("{} is {}", machine.machine, job.summary()));
         }
     }
-    for silent_machine in &unresponsive_machines {
+    for unresponsive_machine in &unresponsive_machines {
         output::note(format_args!(
             "{}: {}",
-            silent_machine.machine, silent_machine.why
+            unresponsive_machine.machine, unresponsive_machine.why
         ));
     }
 

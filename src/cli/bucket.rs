@@ -205,10 +205,16 @@ fn print_buckets(buckets: Vec<BucketView>) {
         },
     );
 
-    for bucket in buckets.iter().filter(|it| !it.partition_by.is_key()) {
+    for bucket in buckets
+        .iter()
+        .filter(|bucket| !bucket.partition_by.is_key())
+    {
         output::line(format_args!("{} is partitioned by prefix", bucket.name));
     }
-    for bucket in buckets.into_iter().filter(|it| !it.fields.is_empty()) {
+    for bucket in buckets
+        .into_iter()
+        .filter(|bucket| !bucket.fields.is_empty())
+    {
         let strong_fields: Vec<String> = bucket.fields.into_keys().collect();
         output::line(format_args!(
             "strong fields of {}: {}",
@@ -221,7 +227,7 @@ fn print_buckets(buckets: Vec<BucketView>) {
 /// Formats a TTL in the largest unit that divides it, such as `30d`. The result is exact, so it can
 /// be passed to `--ttl` again.
 fn format_ttl(ttl: &str) -> String {
-    units::parse_duration_ms(ttl).map_or_else(|_| ttl.to_owned(), units::short_duration)
+    units::parse_duration_ms(ttl).map_or_else(|_| ttl.to_owned(), units::exact_duration)
 }
 
 #[cfg(test)]

@@ -452,10 +452,10 @@ fn join_and_decode(
 }
 
 /// Returns the directory into which a bundle is unpacked by default.
-fn default_unpack_dir(bundle: &Path) -> PathBuf {
-    match bundle.with_extension("") {
-        _ if user_file::is_stream(bundle) => PathBuf::from("ringfort-bundle"),
-        _ if bundle.is_dir() => bundle.to_owned(),
+fn default_unpack_dir(bundle_path: &Path) -> PathBuf {
+    match bundle_path.with_extension("") {
+        _ if user_file::is_stream(bundle_path) => PathBuf::from("ringfort-bundle"),
+        _ if bundle_path.is_dir() => bundle_path.to_owned(),
         stem if stem.is_file() => user_file::with_suffix(&stem, ".unpacked"),
         stem => stem,
     }
@@ -514,7 +514,8 @@ fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
         .iter()
         .map(|path| Some((parse_part_name(path)?, path)))
         .collect();
-    let Some(numbered_paths @ [((bundle, count, _), _), ..]) = numbered_paths.as_deref() else {
+    let Some(numbered_paths @ [((bundle_name, count, _), _), ..]) = numbered_paths.as_deref()
+    else {
         let mut paths = paths.to_vec();
         // Keep the given order if any path is a stream. The shell numbers process substitutions
         // (`/dev/fd/63`) in descending order, so sorting would reverse them.
@@ -526,12 +527,12 @@ fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
 
     if let Some((_, stray_path)) = numbered_paths
         .iter()
-        .find(|((name, part_count, _), _)| (name, part_count) != (bundle, count))
+        .find(|((name, part_count, _), _)| (name, part_count) != (bundle_name, count))
     {
         return Err(PartsError::ForeignPart {
             path: PathBuf::clone(stray_path),
             count: *count,
-            bundle: (*bundle).to_owned(),
+            bundle: (*bundle_name).to_owned(),
         });
     }
 
@@ -546,7 +547,7 @@ fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
         return Ok(parts.into_values().cloned().collect());
     };
 
-    let id = bundle.strip_prefix("ringfort-").unwrap_or(bundle);
+    let id = bundle_name.strip_prefix("ringfort-").unwrap_or(bundle_name);
     Err(PartsError::Missing {
         missing,
         first_missing,

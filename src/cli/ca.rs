@@ -249,7 +249,7 @@ async fn fetch(arguments: &FetchArguments, global: &GlobalOptions) -> CommandRes
 fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<String, Failure> {
     let certificates: Vec<&str> = received_pem
         .split_inclusive("-----END CERTIFICATE-----\n")
-        .filter(|it| it.matches("-----BEGIN").count() == 1)
+        .filter(|pem| pem.matches("-----BEGIN").count() == 1)
         .collect();
 
     let find_certificate = |fingerprint: &String| {
@@ -257,7 +257,7 @@ fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<
             certificates
                 .iter()
                 .copied()
-                .find(|it| replacement::certificate_sha256(it) == Some(fingerprint))
+                .find(|pem| replacement::certificate_sha256(pem) == Some(fingerprint))
         });
         matching_pem.ok_or_else(|| {
             Failure::new(

@@ -172,7 +172,7 @@ pub async fn members(
         }
         Some(MembersCommand::Rm(arguments)) => remove(client, arguments, as_json).await,
         Some(MembersCommand::Find { addresses }) => {
-            announce_addresses(client, addresses, as_json).await
+            find_members_at(client, addresses, as_json).await
         }
     }
 }
@@ -258,7 +258,7 @@ fn print_members(Members { members }: Members) {
     }
 }
 
-async fn announce_addresses(client: &Client, addresses: &[String], as_json: bool) -> CommandResult {
+async fn find_members_at(client: &Client, addresses: &[String], as_json: bool) -> CommandResult {
     let request = FindMembersRequest {
         addresses: addresses.to_vec(),
     };

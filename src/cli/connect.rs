@@ -5,8 +5,8 @@
 //! 3. the file `./ringfort-dev/dev.json`, which `ringfort dev` writes;
 //! 4. the control socket (a Unix socket) of a node on this machine.
 //!
-//! The token comes from `--token-file`. Without that option, sources 1 and 2 use `RINGFORT_TOKEN`,
-//! source 3 uses the token in `dev.json`, and source 4 uses no token.
+//! The token comes from `--token-file`. Without that option, an explicit URL (1 or 2) uses
+//! `RINGFORT_TOKEN`, `dev.json` supplies its own token, and the control socket uses none.
 //!
 //! For HTTPS, the CA certificate comes from `--ca`, from `RINGFORT_CA`, or from a node on this
 //! machine.
@@ -102,13 +102,13 @@ fn find_node(global: &GlobalOptions, config: &Config) -> Result<(Client, String)
         .with_file_name("")
         .canonicalize()
         .ok();
-    let is_dev_node_configured = config
+    let is_socket_in_dev_dir = config
         .control_socket()
         .canonicalize()
         .ok()
         .zip(dev_dir)
         .is_some_and(|(socket, dir)| socket.starts_with(dir));
-    if Path::new(DEV_JSON_PATH).exists() && !is_dev_node_configured {
+    if Path::new(DEV_JSON_PATH).exists() && !is_socket_in_dev_dir {
         // The file must be private to this user. Otherwise another user could edit it to redirect
         // our requests, including our token, to their own node.
         let json_bytes = file::read(

@@ -122,11 +122,8 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Comm
             output::note(format_args!("more may follow: --after {next_cursor:?}"));
         }
 
-        let mut warnings = Vec::from_iter(list.unanswered.iter().map(|silent_machine| {
-            format!(
-                "{} is left out: {}",
-                silent_machine.machine, silent_machine.why
-            )
+        let mut warnings = Vec::from_iter(list.unanswered.iter().map(|unresponsive| {
+            format!("{} is left out: {}", unresponsive.machine, unresponsive.why)
         }));
         if list.is_truncated {
             warnings.push("only the first 1,000 objects of each alarm were searched".to_owned());

@@ -234,6 +234,7 @@ pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Co
     }
 }
 
+/// Sends a request that changes a document, conditional on `--if-match` if that is given.
 async fn send_change(
     client: &Client,
     method: Method,

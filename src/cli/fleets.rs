@@ -529,10 +529,10 @@ fn print_device(
     }
 
     output::warnings(&Vec::from_iter(unresponsive_machines.iter().map(
-        |silent_machine| {
+        |unresponsive_machine| {
             format!(
                 "{} is left out: {}",
-                silent_machine.machine, silent_machine.why
+                unresponsive_machine.machine, unresponsive_machine.why
             )
         },
     )));

@@ -10,6 +10,7 @@ use crate::output::Failure;
 
 pub mod admin;
 mod alarms;
+// Runs a command on only one machine at a time.
 pub mod alone;
 pub mod app;
 mod app_log;
@@ -40,26 +41,33 @@ pub mod indexes;
 pub mod install;
 mod invite;
 pub mod kv;
+// Lists and searches the keys of a bucket.
 pub mod lists;
 pub mod load;
 pub mod logs;
 mod machine;
 mod monitoring;
 pub mod output;
+// Builds an app's package from its directory.
 mod pack;
+// The options that locate a node's files, and the commands that show its configuration.
 pub mod place;
 pub mod plan;
+// Accepts the plural of a command's name, as in `ringfort buckets`.
 mod plural;
 pub mod presence;
 pub mod prompt;
 pub mod queues;
 pub mod recover;
+// Inspects and repairs buckets of named locks.
 pub mod register;
 pub mod rescue;
 pub mod secret;
 mod settings;
+// Describes the state that all nodes share.
 pub mod shared;
 pub mod sinks;
+// Manages the link to a second cluster.
 pub mod site;
 pub mod sources;
 pub mod status;

@@ -373,6 +373,7 @@ async fn list_jobs(
     Ok(())
 }
 
+/// Retries, drops or cancels the selected jobs. `path_suffix` chooses the action.
 async fn change_jobs(
     client: &Client,
     arguments: &SelectionArguments,

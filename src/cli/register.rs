@@ -231,6 +231,7 @@ async fn print_state(client: &Client, path: &str) -> CommandResult {
     output::print_raw(&state)
 }
 
+/// Formats a lock's id for display. An id that has no text form is shown in base64.
 fn id_text(id: Option<String>, id_base64: Option<String>) -> String {
     id.unwrap_or_else(|| format!("base64:{}", text_or_empty(id_base64)))
 }

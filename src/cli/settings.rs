@@ -71,7 +71,7 @@ pub enum SettingCommand {
 
 fn abbreviated_value(setting: &SettingView) -> String {
     match &setting.value {
-        Some(value) => shared::short(value),
+        Some(value) => shared::format_for_display(value),
         None if setting.is_set => "(set, and never shown)".to_owned(),
         None => setting.default.clone(),
     }

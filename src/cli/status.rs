@@ -192,7 +192,7 @@ fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>>
     .to_vec();
     let to_row = |machine: &MemberView| {
         let is_reachable = machine.state.is_running();
-        let load_figures = if is_reachable {
+        let metrics = if is_reachable {
             machine.figures.as_ref()
         } else {
             None
@@ -220,9 +220,9 @@ fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>>
                 "{} {state_age_text}{serving_suffix}{membership_suffix}",
                 machine.state.label()
             ),
-            format_field(load_figures.map(|it| format!("{}/s", it.requests_per_s))),
-            format_field(load_figures.map(|it| format!("{} %", it.load))),
-            format_field(load_figures.map(|it| units::size(it.disk_free))),
+            format_field(metrics.map(|it| format!("{}/s", it.requests_per_s))),
+            format_field(metrics.map(|it| format!("{} %", it.load))),
+            format_field(metrics.map(|it| units::size(it.disk_free))),
             machine.release.clone(),
         ]
     };

@@ -346,7 +346,7 @@ fn print_runs(
 
     let last_output = runs
         .iter()
-        .find_map(|it| Some((it.fence?, it.output.clone()?)));
+        .find_map(|run| Some((run.fence?, run.output.clone()?)));
     print_table(
         runs,
         ["TICK", "OUTCOME", "BY", "FENCE", "TRY", "TOOK", "NOTE"],

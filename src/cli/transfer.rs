@@ -500,12 +500,12 @@ pub(crate) struct TransferProgress {
 }
 
 impl TransferProgress {
-    pub(crate) fn new(len: Option<u64>, label: &str, hide_bar: bool) -> Self {
-        let bar = match len {
-            Some(len) => ProgressBar::new(len),
+    pub(crate) fn new(file_bytes: Option<u64>, label: &str, hide_bar: bool) -> Self {
+        let bar = match file_bytes {
+            Some(file_bytes) => ProgressBar::new(file_bytes),
             None => ProgressBar::no_length(),
         };
-        let template = match len {
+        let template = match file_bytes {
             Some(_) => "{msg} [{wide_bar}] {bytes}/{total_bytes} {bytes_per_sec} {eta}",
             None => "{msg}: {bytes} {bytes_per_sec}",
         };
@@ -713,10 +713,10 @@ pub async fn download_file(client: &Client, file_download: FileDownload<'_>) -> 
     let attachment_name = response
         .header("content-disposition")
         .and_then(|value| value.split('"').nth(1));
-    let job = attachment_name
+    let backup_job = attachment_name
         .filter(|name| backup::parse_start_ms(name).is_some())
         .map(|name| backup::without_encrypted_suffix(name).to_owned());
-    let job = job.zip(progress.clone());
+    let backup_job = backup_job.zip(progress.clone());
 
     let mut write_output = |bytes: &[u8]| {
         if let Some(progress) = &mut progress {
@@ -749,7 +749,7 @@ pub async fn download_file(client: &Client, file_download: FileDownload<'_>) -> 
         }
         Ok::<(), Failure>(())
     };
-    Box::pin(with_job_progress(client, job, copy_body)).await?;
+    Box::pin(with_job_progress(client, backup_job, copy_body)).await?;
 
     if let Some(encoder) = encoder {
         let trailer = encoder.finish().map_err(to_io_failure)?;

@@ -59,9 +59,9 @@ pub struct NodeDeclaration {
     /// The node's weight, which determines its share of the partitions. `None` leaves the stored
     /// weight unchanged.
     pub weight: Option<u32>,
-    /// Whether a new assignment of partitions to nodes takes effect without an operator's approval.
-    /// The setting is cluster-wide. Each node proposes it once per start, so the last node to start
-    /// decides. `None` means that there is nothing to propose.
+    /// Whether a new layout (the assignment of partitions to nodes) is committed automatically or
+    /// by an operator. The setting is cluster-wide. Each node proposes it once per start, so the
+    /// last node to start decides. `None` means that there is nothing to propose.
     pub layout_commit: Option<LayoutCommit>,
 }
 
@@ -69,7 +69,7 @@ impl Membership {
     /// Runs until the node stops. Whenever the control state differs from `declaration`, proposes
     /// the changes.
     pub async fn announce(self: Arc<Self>, mut declaration: NodeDeclaration) {
-        let mut index_changes = self.control.watch_index();
+        let mut log_index_changes = self.control.watch_index();
         self.record_announced_addresses(&declaration);
 
         loop {
@@ -92,7 +92,7 @@ impl Membership {
                 }
 
                 let deadline = tick::next(CONTROL_REPORT_RETRY_DELAY).deadline();
-                match tokio::time::timeout_at(deadline, index_changes.changed()).await {
+                match tokio::time::timeout_at(deadline, log_index_changes.changed()).await {
                     Ok(changed) => changed.is_ok(),
                     Err(_elapsed) => true,
                 }

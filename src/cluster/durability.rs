@@ -53,8 +53,8 @@ use tokio::sync::Notify;
 
 mod checker;
 
-/// How long a starting node waits for all peers to send the positions that they last saw from it.
-/// After that, it needs only enough peers to form a majority together with itself. This timeout
+/// How long a starting node waits for every peer to report which journal positions it last saw from
+/// this node. After that, the reports of a majority (counting this node) are enough. This timeout
 /// exceeds the longest delay between reconnection attempts.
 const ALL_PEERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between checks while a journal is unverified or being refilled.
@@ -122,8 +122,8 @@ pub struct Durability {
     wakeup: Notify,
     /// The refill's progress at the last check, as `(refilled partitions, total partitions)`.
     refill_progress: Mutex<(usize, usize)>,
-    /// The layout version under which a refill last finished pruning. A refill prunes the keys that
-    /// this node does not own before it copies any partition.
+    /// The layout version under which a refill last finished dropping the keys that this node does
+    /// not own. A refill drops those keys before it copies any partition.
     pruned_layout_version: Mutex<Option<u64>>,
 }
 
@@ -213,9 +213,9 @@ impl Durability {
         let last_data_group = self.store.journal().durable_group();
         let last_control_group = self.control.raft.durable_journal_group();
 
-        // Omit a journal's position while a loss is recorded for it. A recovered journal keeps its
-        // old id until that record is cleared, and peers would take a position with the old id for
-        // another loss.
+        // Omit a journal's position while a loss is recorded for it. The journal gets its new id
+        // only when the loss record is cleared, and peers would mistake a position with the old id
+        // for another loss.
         let (data_journal, control_journal) = self.cluster.durability.read(|saved| {
             (
                 saved.loss.is_none().then_some(saved.data_journal),
@@ -257,9 +257,9 @@ impl Durability {
         )
     }
 
-    /// Handles a peer's notice that this node may have lost writes. It comes from a peer that was
-    /// unreachable during the startup check. `last_seen` is the peer's record of this node's
-    /// positions. If it shows a gap in a journal, that journal's check is reopened.
+    /// Handles a notice that this node may have lost writes, from a peer that was unreachable
+    /// during the startup check. `last_seen` is the peer's record of this node's positions. If that
+    /// record shows that a journal has lost writes, the journal's check is reopened.
     pub fn handle_loss_notice(&self, peer: NodeId, last_seen: RecordedPositions) {
         let at_start = *self.start_positions.lock();
         let (data_journal, control_journal) = self
@@ -453,7 +453,7 @@ impl Durability {
     }
 }
 
-/// Builds a check in which `peer` has already reported `gap`.
+/// Builds a journal check that already contains `peer`'s evidence of lost writes (`gap`).
 fn check_with_gap(gap: JournalGap, peer: NodeId, local_position: JournalPosition) -> JournalCheck {
     let last_group = match gap {
         JournalGap::RolledBack { from, .. } | JournalGap::DifferentJournal { from } => from,

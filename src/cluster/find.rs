@@ -14,8 +14,8 @@ use ringfort_proto::cluster::address::is_host_and_port;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The port for a supplied address without one, if this node has no announced address to take the
-/// port from.
+/// An address without a port gets the port that this node announces. If the node announces no
+/// address, this port is used instead.
 const DEFAULT_PEER_PORT: u16 = 7400;
 
 /// The result of checking whether a cluster member answers at an address.
@@ -38,13 +38,13 @@ impl Membership {
             )));
         }
 
-        let local_port = self
+        let announced_port = self
             .announced_addresses()
             .first()
             .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
         let targets: Vec<String> = addresses
             .iter()
-            .map(|address| with_port(address, local_port.unwrap_or(DEFAULT_PEER_PORT)))
+            .map(|address| with_port(address, announced_port.unwrap_or(DEFAULT_PEER_PORT)))
             .collect();
         if let Some(invalid_target) = targets.iter().find(|target| !is_host_and_port(target)) {
             return Err(NodeError::Unprocessable(format!(

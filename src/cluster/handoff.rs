@@ -126,8 +126,8 @@ pub struct HandoffDriver {
     /// Partitions for which this node may already have data, so that a pull fetches only the
     /// differences. Any finished pull counts, even one that was never reported to the Raft group.
     held_partitions: BTreeSet<PartitionId>,
-    /// `(Raft log index, is refilling, merged partitions)` at the last `update_pulls`, if that call
-    /// found nothing to pull.
+    /// The inputs of the last `update_pulls` call, if it found nothing to pull: the Raft log index,
+    /// whether this node was refilling, and the merged layout version of each partition.
     last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     limiter: Arc<PullLimiter>,
     /// The task that drops unowned keys before a refill.
@@ -388,8 +388,9 @@ impl HandoffDriver {
             }
 
             let Some(sources) = needed_sources else {
-                // No pull is needed now. Keep an ended pull while the partition is still moving:
-                // after another layout change, a new pull learns from it what was already fetched.
+                // No pull is needed now. If the pull has ended but the partition is still moving,
+                // keep it in `pulls`. Another layout change may start a new pull, which then takes
+                // over the old one's record of what was already fetched.
                 if assignment.next.is_none() || !has_ended {
                     self.pulls.remove(&partition);
                 }

@@ -47,6 +47,7 @@ use ringfort_store::{data_dir, identity};
 /// join before opening the firewall.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The timeout of one join request to one address.
 const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between rounds of join requests. Each round tries all seeds: the member addresses in
 /// the join token.
@@ -124,13 +125,13 @@ pub async fn join(
         members,
     } = credentials;
 
-    let issued_identity = identity::IssuedCredentials {
+    let issued_credentials = identity::IssuedCredentials {
         authority: authority_certificate,
         authority_key: Redacted::new(authority_key),
         certificate,
         key: Redacted::new(private_key),
     };
-    let identity = identity::join(dir, cluster, node, &name, &issued_identity)?;
+    let identity = identity::join(dir, cluster, node, &name, &issued_credentials)?;
     tracing::info!(%cluster, %node, "this machine was let into the cluster");
     Ok((identity, members))
 }
@@ -267,7 +268,8 @@ pub struct Invitation {
     pub devices: String,
 }
 
-/// Returns the `command` and `devices` fields of an [`Invitation`].
+/// Returns the command to run on the new machine, and a note on whether clients can reach that
+/// machine. They become the `command` and `devices` fields of an [`Invitation`].
 fn join_instructions(token: &str, listeners: &[Listen], is_packaged: bool) -> (String, String) {
     let listen_args: String = match listeners {
         [only_listener] if only_listener.to_string() == listen::WILDCARD_URL => String::new(),
@@ -363,7 +365,9 @@ impl JoinService {
     }
 
     /// Creates an invite for one machine. `replaces` names a node that the new machine will
-    /// replace. Refuses if the Raft group would have too few live voters without that node.
+    /// replace. `gone_for_good` confirms that the replaced node will never return, although it was
+    /// up recently. Refuses if the Raft group would have too few live voters without the replaced
+    /// node.
     pub async fn invite(
         &self,
         caller: &Caller,
@@ -503,12 +507,12 @@ impl JoinService {
         }
 
         let dir = self.disk.dir().join("identity");
-        let issued_identity = match identity::issue_credentials(
+        let issued_credentials = match identity::issue_credentials(
             &dir,
             self.cluster.identity.cluster,
             node_id,
         ) {
-            Ok(issued_identity) => issued_identity,
+            Ok(issued_credentials) => issued_credentials,
             Err(error) => {
                 tracing::error!(%error, "a certificate for a node that is to join could not be made");
                 return JoinResponse::RetryLater(
@@ -522,10 +526,10 @@ impl JoinService {
         JoinResponse::Admitted(Box::new(JoinCredentials {
             cluster: self.cluster.identity.cluster,
             node: node_id,
-            authority_certificate: issued_identity.authority,
-            authority_key: issued_identity.authority_key.reveal().clone(),
-            certificate: issued_identity.certificate,
-            private_key: issued_identity.key.reveal().clone(),
+            authority_certificate: issued_credentials.authority,
+            authority_key: issued_credentials.authority_key.reveal().clone(),
+            certificate: issued_credentials.certificate,
+            private_key: issued_credentials.key.reveal().clone(),
             members: self.member_addresses(),
         }))
     }

@@ -26,23 +26,23 @@ use ringfort_runtime::control::Control;
 const SEND_TIMEOUT: Duration = Duration::from_millis(150);
 const EXIT_REASON_BYTES_MAX: usize = 512;
 
-/// A peer's exit notice may overtake its last gossip message by up to this long, because the two
-/// use different connections. Gossip that arrives within this time after the notice is therefore no
-/// sign that the peer has restarted. Any real restart takes longer.
+/// How long after a peer's exit notice its last gossip message may still arrive, because the two
+/// use different connections. Gossip within this time is no sign that the peer has restarted,
+/// because a restart takes longer.
 const REORDERING_SLACK_MS: u64 = 300;
 
-static EXIT_SENDER: OnceLock<Arc<PeerExits>> = OnceLock::new();
+static EXIT_NOTICE_SENDER: OnceLock<Arc<PeerExits>> = OnceLock::new();
 
 /// Registers the [`PeerExits`] through which this process sends its exit notice. Later calls have
 /// no effect.
 pub fn register_exit_sender(exits: &Arc<PeerExits>) {
-    let _already_set = EXIT_SENDER.set(exits.clone());
+    let _already_set = EXIT_NOTICE_SENDER.set(exits.clone());
 }
 
 /// Sends all peers the reason why this process exits, and returns within `SEND_TIMEOUT`. A separate
 /// thread sends the notice, so a held lock cannot block the exit.
 pub fn send_exit_notice(reason: &str) {
-    let Some(exits) = EXIT_SENDER.get() else {
+    let Some(exits) = EXIT_NOTICE_SENDER.get() else {
         return;
     };
     let reason = truncate_text(reason.to_owned(), EXIT_REASON_BYTES_MAX);
@@ -165,20 +165,20 @@ impl PeerExits {
     /// the case if the record is newer than the process's start time, `report.since_ms`. Returns
     /// `None` if the report has no start time.
     fn recorded_exit_for(&self, report: &Report) -> Option<PeerExit> {
-        let run_start_ms = report.since_ms?;
-        let run_age_ms = report.id.created_ms().saturating_sub(run_start_ms);
+        let process_start_ms = report.since_ms?;
+        let process_age_ms = report.id.created_ms().saturating_sub(process_start_ms);
 
-        let is_same_run = |exit: &&PeerExit| match exit.reported_exit_ms {
-            Some(exit_ms) => exit_ms > run_start_ms,
-            // An exit notice has no timestamp from the peer's clock, so compare ages instead.
-            // `run_age_ms` ends at the report's creation, so a report that arrives late may fail to
-            // match the notice of a short-lived process.
-            None => exit.received_at.elapsed() < Duration::from_millis(run_age_ms),
+        let is_same_process = |exit: &&PeerExit| match exit.reported_exit_ms {
+            Some(exit_ms) => exit_ms > process_start_ms,
+            // An exit notice has no timestamp from the peer's clock, so check that the notice's age
+            // is below the process's age. The latter was measured when the report was created, so a
+            // delayed report may fail to match the notice of a short-lived process.
+            None => exit.received_at.elapsed() < Duration::from_millis(process_age_ms),
         };
         self.last_exits
             .lock()
             .get(&report.node)
-            .filter(is_same_run)
+            .filter(is_same_process)
             .cloned()
     }
 
@@ -194,6 +194,7 @@ impl PeerExits {
             .is_some_and(|exit| exit.serves_rescue_console)
     }
 
+    /// The exit record of a node that is down, unless later gossip has made the record outdated.
     fn current_exit(&self, node: NodeId, peer_state: &PeerState) -> Option<PeerExit> {
         // `Leaving` means that the node announced a stop or restart. It counts as down too, because
         // the node may have failed during that restart and may never come back.
@@ -291,7 +292,7 @@ fn describe_down(reason: StatusReason, last_gossip_time: Option<&str>) -> String
         }
         StatusReason::Responsive
         | StatusReason::MissedProbe
-        | StatusReason::NoAnswer
+        | StatusReason::SuspicionTimedOut
         | StatusReason::NoContact => {
             format!(
                 "vanished without a word: it {reason_text}, and the last news of it came at {last_gossip_time}"
@@ -307,7 +308,7 @@ mod tests {
     #[test]
     fn a_node_that_announced_its_restart_is_not_described_as_vanished() {
         let last_gossip_time = Some("2026-11-29T18:00:00Z");
-        let description = super::describe_down(StatusReason::NoAnswer, last_gossip_time);
+        let description = super::describe_down(StatusReason::SuspicionTimedOut, last_gossip_time);
         assert!(
             description.starts_with("vanished without a word: it gave no answer"),
             "{description}"

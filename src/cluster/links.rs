@@ -75,7 +75,8 @@ struct BrokenLink {
     /// Whether some lanes are still up.
     is_any_lane_up: bool,
     /// Whether the peer's process appears frozen: on every lane, the TCP connection was accepted
-    /// but the handshake timed out. The flag stays set while all later dials time out.
+    /// but the handshake timed out. The flag stays set as long as every later connection attempt
+    /// times out, in either the TCP connect or the handshake.
     is_peer_frozen: bool,
 }
 

@@ -34,9 +34,9 @@ pub struct KeyLocation {
     /// The version of the layout (the assignment of partitions to nodes) in which this partition's
     /// `owners` or `phase` last changed.
     pub epoch: u64,
-    /// The progress of moving the partition to new owners: `settled` if the owners are not
-    /// changing; `both` while writes also go to the new owners; `read_next` once reads have moved
-    /// to the new owners.
+    /// The progress of moving the partition to new owners. `settled`: the owners are not changing.
+    /// `both`: writes go to both the current and the new owners. `read_next`: reads have moved to
+    /// the new owners.
     pub phase: PartitionPhase,
     /// The owners in order of preference. Current owners come before future owners.
     pub owners: Vec<OwnerView>,
@@ -60,8 +60,8 @@ pub struct OwnerView {
     /// The reason why `holds` is null.
     #[serde(rename = "why")]
     pub read_error: Option<String>,
-    /// Whether the responding node may hold a hint, a record that this owner missed a write to this
-    /// key. Also true if it has any hints for this owner on disk, because those are not searched.
+    /// Whether the responding node may hold a hint: a record that this owner missed a write to this
+    /// key. Hints on disk are not searched by key, so any such hint for this owner makes this true.
     pub hint_pending: bool,
 }
 
@@ -118,14 +118,14 @@ impl Ring {
             .write_quorums(replication)
             .map(|quorum| quorum.owners.contains(&owner))
             .collect();
-        let mut synced_by_list = Vec::new();
+        let mut list_sync_states = Vec::new();
         for ((list, list_name), is_replica) in assignment
             .lists()
             .zip(["now", "next"])
             .zip(is_replica_by_list)
         {
             if is_replica {
-                synced_by_list.push((list_name, list.is_synced(owner)));
+                list_sync_states.push((list_name, list.is_synced(owner)));
             }
         }
 
@@ -146,11 +146,11 @@ impl Ring {
                 .get(&owner)
                 .map(|member| member.name.clone())
                 .unwrap_or_default(),
-            owner_lists: synced_by_list
+            owner_lists: list_sync_states
                 .iter()
                 .map(|(list_name, _)| (*list_name).to_owned())
                 .collect(),
-            synced: synced_by_list.iter().all(|(_, is_synced)| *is_synced),
+            synced: list_sync_states.iter().all(|(_, is_synced)| *is_synced),
             read_error: copy_summary.as_ref().err().copied().map(str::to_owned),
             copy_summary: copy_summary.ok(),
             hint_pending: self.cluster.hints.is_pending(owner, key),

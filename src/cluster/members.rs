@@ -342,7 +342,7 @@ impl Membership {
         } else {
             None
         };
-        let is_waiting = waiting_reason.is_some();
+        let awaits_third_node = waiting_reason.is_some();
         let reason = waiting_reason.unwrap_or(reason);
 
         let serving = if is_local {
@@ -362,7 +362,7 @@ impl Membership {
             name: member.name.clone(),
             zone: member.zone.clone(),
             weight: member.weight,
-            is_arriving: state == Liveness::Down && self.cluster.arriving_nodes().contains(&id),
+            is_arriving: state == Liveness::Down && self.cluster.just_joined_nodes().contains(&id),
             state,
             membership_state: member.state,
             serving: serving.into(),
@@ -386,7 +386,7 @@ impl Membership {
                 disk_total: report.disk.total_bytes,
                 stored: report.disk.stored_bytes,
             }),
-            awaits_third_node: is_waiting,
+            awaits_third_node,
         }
     }
 
@@ -436,7 +436,7 @@ impl Subsystem for Membership {
 pub struct PastStatusView {
     /// `up`, `suspect`, `down`, `leaving` or `gone`.
     pub state: Liveness,
-    /// A phrase to follow the node's name.
+    /// Why the node had this status, phrased to follow the node's name.
     pub reason: &'static str,
     pub since: String,
 }
@@ -517,7 +517,7 @@ struct Gossiper {
 
 impl Gossiper {
     async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
-        let mut index_changes = self.membership.control.watch_index();
+        let mut control_state_changes = self.membership.control.watch_index();
         let mut link_changes = self.peers.watch_connection_changes();
         let mut tick = Ticks::every(MEMBERSHIP_CHECK_INTERVAL);
         self.sync_members();
@@ -539,7 +539,7 @@ impl Gossiper {
                 }
                 Some((from, bytes)) = gossip.recv() => self.handle_gossip(from, &bytes),
                 () = tokio::time::sleep(time_until_timeout) => self.detector.handle_timeout(MonotonicTime::now().as_millis()),
-                Ok(()) = index_changes.changed() => self.sync_members(),
+                Ok(()) = control_state_changes.changed() => self.sync_members(),
                 Ok(()) = link_changes.changed() => self.update_links(),
                 lag = tick.tick() => self.handle_tick(lag),
                 () = self.membership.closing.wait_until_begun(), if self.has_announced_stop => return,
@@ -567,9 +567,9 @@ impl Gossiper {
         self.report_higher_incarnation(from);
     }
 
-    /// Notifies the peer `node` if one of its earlier runs had a higher incarnation number than its
-    /// current run. That number must rise with each start, so the peer then restarts with a higher
-    /// one.
+    /// Notifies the peer `node` if an earlier run of it had a higher incarnation number than its
+    /// current run. Incarnation numbers must rise with each start, so the notice makes the peer
+    /// restart with a higher number.
     fn report_higher_incarnation(&self, node: NodeId) {
         let Membership {
             cluster, control, ..
@@ -698,8 +698,8 @@ impl Gossiper {
                 .for_level(view.state.level().max(FormatLevel::of_release(
                     view.state.oldest_possible_release(),
                 ))),
-            // The state digests in the load report may be seconds old. `members_digest` changes
-            // most often, so recompute it.
+            // The state digests in `load_report` may be seconds old. Recompute only
+            // `members_digest`, which changes most often.
             digests: load_report.digests.map(|digests| StateDigests {
                 members_digest: digest_of_members(
                     &view.state,

@@ -558,9 +558,12 @@ fn removed_owners(state: &State) -> Vec<NodeId> {
         .flat_map(|list| &list.owners)
         .copied()
         .collect();
-    let is_unresolved =
+    let has_unaccepted_loss =
         |node: &NodeId| state.member(*node).is_none() && !state.accepted_lost_nodes.contains(node);
-    listed_owners.into_iter().filter(is_unresolved).collect()
+    listed_owners
+        .into_iter()
+        .filter(has_unaccepted_loss)
+        .collect()
 }
 
 /// Counts the partitions whose recovery needs `node`: another owner has lost its data, and cannot

@@ -220,7 +220,7 @@ impl Repair {
 /// The state of the comparison task between its rounds.
 pub struct RepairRounds {
     comparisons: Vec<JoinHandle<()>>,
-    permits: Arc<Semaphore>,
+    comparison_permits: Arc<Semaphore>,
     /// The long-differing partitions for which a scrub has already been requested.
     scrub_requested_partitions: BTreeSet<PartitionId>,
 }
@@ -235,11 +235,11 @@ impl RepairRounds {
 
         let view = repair.control.view();
         let local_node = repair.cluster.identity.node;
-        let bucket_quorums = view.state.all_bucket_quorums();
+        let replication_settings = view.state.all_bucket_quorums();
         let shared_partitions = |peer: NodeId| {
             let is_shared = |partition: &PartitionId| {
                 let assignment = view.assignment(*partition);
-                bucket_quorums
+                replication_settings
                     .iter()
                     .any(|replication| assignment.are_co_owners(local_node, peer, *replication))
             };
@@ -293,17 +293,17 @@ impl RepairRounds {
         repair: &Arc<Repair>,
         view: &Arc<View>,
         peer: NodeId,
-        roots: Vec<(PartitionId, (MerkleRoot, MerkleRoot))>,
+        root_pairs: Vec<(PartitionId, (MerkleRoot, MerkleRoot))>,
     ) {
         let local_node = repair.cluster.identity.node;
 
-        for (partition, roots) in roots {
+        for (partition, root_pair) in root_pairs {
             add_count(&repair.counters.compared_roots, 1);
             let Some(mode) = repair.comparison_ledger.lock().record_roots(
                 local_node,
                 peer,
                 partition,
-                roots,
+                root_pair,
                 MonotonicTime::now().as_millis(),
             ) else {
                 continue;
@@ -318,8 +318,13 @@ impl RepairRounds {
                     MonotonicTime::now().as_millis(),
                 );
             } else {
-                let comparison =
-                    Comparison::new(repair, view, peer, partition, Arc::clone(&self.permits));
+                let comparison = Comparison::new(
+                    repair,
+                    view,
+                    peer,
+                    partition,
+                    Arc::clone(&self.comparison_permits),
+                );
                 self.comparisons
                     .push(worker::spawn("comparing a partition", comparison.run(mode)));
             }
@@ -417,7 +422,7 @@ impl Worker<Option<RepairRounds>> for Repair {
                 *rounds = Some(RepairRounds {
                     comparisons: Vec::new(),
                     scrub_requested_partitions: BTreeSet::new(),
-                    permits: Arc::new(Semaphore::new(ACTIVE_COMPARISONS_MAX)),
+                    comparison_permits: Arc::new(Semaphore::new(ACTIVE_COMPARISONS_MAX)),
                 })
             }
             Some(_) if !self.cluster.is_serving() => {}

@@ -178,7 +178,8 @@ impl Restarts {
                 })
                 .await;
             match raise_result {
-                // A restart was already under way.
+                // `send_replace` triggers the restart. If it returns true, a restart was already
+                // under way, so nothing is logged.
                 Ok(()) if this.restart_trigger.send_replace(true) => {}
                 Ok(()) => tracing::warn!(
                     earlier = earlier_incarnation,
@@ -190,8 +191,8 @@ impl Restarts {
     }
 
     /// Whether the cluster can serve requests without this node, and no upgrade is in progress.
-    /// Unlike [`Self::check_restart`], this also refuses a cluster that has no spare replica even
-    /// when all nodes are up.
+    /// This is stricter than [`Self::check_restart`], which allows a restart in a healthy cluster
+    /// that has no spare replica.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
         let mut other_nodes = self.cluster.serving_nodes();

@@ -24,8 +24,9 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
 mod arrivals;
 
-/// How many of a partition's owners count towards the nodes' shares and the replica counts. Three
-/// is a bucket's default replica count. Previews of rebalancing plans count the same way.
+/// Only this many of each partition's first owners are included in a node's partition count and in
+/// the replica counts. The value is a bucket's default replica count. Previews of rebalancing plans
+/// use the same limit.
 const COUNTED_OWNERS: usize = 3;
 
 /// Returns the time of the given node's last log line, in RFC 3339 format. It searches the copies
@@ -275,7 +276,7 @@ impl Ring {
         let view = self.control.view();
         let layout: &Layout = &view.state.layout;
 
-        let live_nodes = self.cluster.live_or_arriving();
+        let live_nodes = self.cluster.live_or_just_joined_nodes();
         let health = health_of(layout, &live_nodes, &view.state.user_bucket_quorums());
         let partition_view =
             |((id, assignment), health): ((PartitionId, &Assignment), &PartitionHealth)| {
@@ -359,7 +360,7 @@ impl Ring {
     /// layout, and the rate from the node's own report.
     fn transfers(&self, view: &View) -> Vec<TransferView> {
         let quorum_settings = view.state.user_bucket_quorums();
-        let live_nodes = self.cluster.live_or_arriving();
+        let live_nodes = self.cluster.live_or_just_joined_nodes();
 
         let mut transfers = Vec::new();
         for (&id, member) in view.state.members.iter() {

@@ -29,6 +29,7 @@ pub struct Survives {
     pub page: String,
 }
 
+/// An action that the operator should take, and the path of the console page for it.
 struct OperatorStep {
     text: String,
     page: String,
@@ -40,14 +41,14 @@ impl Ring {
         let live_nodes = self.cluster.reachable_nodes();
         let mut undamaged_live_nodes = live_nodes.clone();
         undamaged_live_nodes.retain(|node| !self.is_damaged(&state, *node));
-        let margins = survives::fault_tolerance(
+        let tolerance = survives::fault_tolerance(
             &state.layout,
             &undamaged_live_nodes,
             &state.user_bucket_quorums(),
         );
-        let data_margin = margins
+        let data_tolerance = tolerance
             .strict
-            .or(margins.weak)
+            .or(tolerance.weak)
             .map(|margins| margins.machines);
 
         let voters = self.control.raft.voters();
@@ -69,9 +70,9 @@ impl Ring {
             )
         };
 
-        let data_margin =
-            data_margin.map(|margin| (margin.tolerated_failures, margin.limiting_quorum));
-        let (machines, reason) = match (data_margin, spare_voter_count) {
+        let data_tolerance =
+            data_tolerance.map(|margin| (margin.tolerated_failures, margin.limiting_quorum));
+        let (machines, reason) = match (data_tolerance, spare_voter_count) {
             _ if state.layout.candidates.len() == 1 => (0, single_owner_reason(&state)),
             (Some((None | Some(0), _)), _) if undamaged_live_nodes != live_nodes => {
                 (0, "a machine has lost some of its copies to damage".to_owned())
@@ -136,7 +137,7 @@ impl Ring {
 
         let is_not_removed =
             |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
-        let joining_nodes = self.cluster.arriving_nodes();
+        let joining_nodes = self.cluster.just_joined_nodes();
         let down_members: Vec<_> = state
             .members
             .iter()

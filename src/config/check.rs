@@ -248,6 +248,8 @@ pub(super) fn check_hub_url(value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
+/// Checks the setting that decides whether the vendor's requests for diagnostics bundles are
+/// granted.
 pub(super) fn check_bundle_consent(value: &str) -> Result<(), ValueError> {
     Consent::from_name(value)
         .map(drop)
@@ -312,6 +314,7 @@ pub(super) fn accept_any_value(_value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
+/// Checks a public key for the `age` encryption format.
 pub(super) fn check_age_key(value: &str) -> Result<(), ValueError> {
     let is_valid = value.is_empty() || value.trim().parse::<crate::age_key::AgeKey>().is_ok();
     is_valid.then_some(()).ok_or(ValueError::PublicKey)
@@ -387,6 +390,7 @@ pub(super) fn check_backup_interval(value: &str) -> Result<(), ValueError> {
     is_valid.then_some(()).ok_or(ValueError::BackupInterval)
 }
 
+/// Checks the interval between incremental backups.
 pub(super) fn check_increment_interval(value: &str) -> Result<(), ValueError> {
     let is_valid = value == "off" || (1000..=3_600_000).contains(&units::parse_duration_ms(value)?);
     is_valid.then_some(()).ok_or(ValueError::IncrementInterval)
@@ -448,6 +452,7 @@ pub(super) fn check_host_names(value: &str) -> Result<(), ValueError> {
     }
 }
 
+/// Checks the host names and addresses that all machines share and list in their certificates.
 pub(super) fn check_cluster_names(value: &str) -> Result<(), ValueError> {
     // A machine's TLS certificate lists at most 64 names. Allow only 16 cluster-wide names, to
     // leave room for the machine's own names.

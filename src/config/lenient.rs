@@ -61,8 +61,11 @@ mod tests {
             find_dir("RINGFORT_DATA", &[("data", "/srv/f".to_owned())]),
             Path::new("/srv/f")
         );
-        let dir_without_file =
+        let dir_without_config_file =
             super::find_data_dir(Some(&dir.path().join("none")), std::iter::empty(), &[]);
-        assert_eq!(dir_without_file, PathBuf::from(crate::INSTALLED_DATA_DIR));
+        assert_eq!(
+            dir_without_config_file,
+            PathBuf::from(crate::INSTALLED_DATA_DIR)
+        );
     }
 }

@@ -516,6 +516,7 @@ impl Config {
             && !self.backup_space().is_zero()
     }
 
+    /// How much of the disk the backups in the default location may use.
     pub fn backup_space(&self) -> DiskShare {
         self.value("backup_space").parse().unwrap_or_default()
     }
@@ -524,9 +525,9 @@ impl Config {
         let interval =
             Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
 
-        // `backup_keep` is a count or a time span. A count of N also sets a span, of N - 1
-        // intervals. Half an interval is subtracted, so that a backup that begins late does not
-        // cause an extra backup to be retained.
+        // `backup_keep` is a count or a time span. A count of N also implies a span: the N - 1
+        // intervals between N backups, minus half an interval. Without that subtraction, a backup
+        // that begins late would cause an extra backup to be retained.
         let keep_setting = self.value("backup_keep");
         let (retention_count, retention_span) = match keep_setting.parse::<usize>() {
             Ok(count) => {

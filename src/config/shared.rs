@@ -15,8 +15,8 @@ use ringfort_proto::privacy;
 /// The value of `backup_dir` that selects the directory `backups` inside each machine's data
 /// directory.
 pub const BACKUPS_IN_DATA_DIR: &str = "backups";
-/// The value of `backup_dir` that turns backups off. It also works on release 0.5.0, which reads it
-/// as a relative path and creates no backups for such a path.
+/// The value of `backup_dir` that turns backups off. It has the same effect on release 0.5.0, which
+/// does not know the keyword: that release reads it as a relative path, and so makes no backups.
 pub const BACKUPS_OFF: &str = "off";
 /// The directory inside the data directory that holds the backups while `backup_dir` is not set.
 pub const DEFAULT_BACKUP_DIR: &str = "default-backups";
@@ -182,7 +182,7 @@ pub fn not_shared_message(name: &str) -> String {
 /// The lowest format level at which this setting may be stored. A format level is a version of the
 /// stored data formats. The cluster uses a level only once every machine's release supports it.
 pub fn required_level(key: &str, value: &str) -> FormatLevel {
-    let is_plain_relay =
+    let is_plaintext_mail_relay =
         key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
     let is_retention_duration = key == "backup_keep" && value.parse::<usize>().is_err();
     let level_four_keys = [
@@ -190,7 +190,7 @@ pub fn required_level(key: &str, value: &str) -> FormatLevel {
         "backup_s3_encryption",
         "backup_s3_kms_key",
     ];
-    if is_plain_relay || is_retention_duration || level_four_keys.contains(&key) {
+    if is_plaintext_mail_relay || is_retention_duration || level_four_keys.contains(&key) {
         FormatLevel::FOUR
     } else {
         FormatLevel::OLDEST
@@ -220,7 +220,7 @@ pub fn redacted_value(key: &str, value: &str) -> Option<String> {
 
 /// Formats a value as one line for display. Passwords and query strings are removed from its URLs.
 /// PEM text is replaced by its size and fingerprints.
-pub fn short(value: &str) -> String {
+pub fn format_for_display(value: &str) -> String {
     if !is_pem(value) {
         return redact::without_credentials(value);
     }
@@ -272,7 +272,7 @@ pub fn describe_change(key: &str, old_value: &str, new_value: &str) -> String {
         {
             value.to_owned()
         }
-        _ => privacy::mark_private(&short(value)),
+        _ => privacy::mark_private(&format_for_display(value)),
     };
     format!(
         "`{key}` from {} to {}",
@@ -388,7 +388,7 @@ impl Config {
     }
 }
 
-/// Whether the `user:password` part of a proxy URL contains a character that must be
+/// Whether the login (`user:password`) of a proxy URL contains a character that must be
 /// percent-encoded. URL parsing and redaction would mistake that character for the end of the
 /// login.
 fn has_unescaped_login(url: &str) -> bool {

@@ -149,6 +149,7 @@ fn field_of_flag(code_span: &str) -> Option<(&'static str, &'static str, &'stati
         .find(|(flag, ..)| code_span == *flag || code_span.split(' ').next() == Some(flag))
 }
 
+/// Returns the console's wording for a code span that holds a known flag.
 fn describe_field(code_span: &str) -> Option<String> {
     let (flag, _, label) = field_of_flag(code_span)?;
     Some(
@@ -159,6 +160,7 @@ fn describe_field(code_span: &str) -> Option<String> {
     )
 }
 
+/// Returns the console's wording for a code span that holds a known `ringfort` command.
 fn describe_page(code_span: &str) -> Option<String> {
     let command = code_span.strip_prefix("ringfort ")?;
 

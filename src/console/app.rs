@@ -69,8 +69,8 @@ struct AppPage {
     notice: Option<(&'static str, String)>,
     /// The lasting changes (not brief spikes) in the metrics that concern the app.
     lasting_changes: Vec<LastingChange>,
-    /// A bucket that is replicated to a second cluster, where starting the app could overwrite
-    /// newer values. This risk arises when this cluster was restored from a backup.
+    /// A bucket in which starting the app could overwrite newer values on a linked cluster. The
+    /// risk arises after a restore from a backup, because the app then writes from an older state.
     endangered_bucket: Option<String>,
     charts: Charts,
     /// The calls to each function that the app exports.
@@ -103,6 +103,7 @@ impl PlanPage {
     }
 }
 
+/// Formats a message as a sentence for display.
 fn prose(text: &str) -> Prose {
     Prose::of(&advice::sentence(text))
 }

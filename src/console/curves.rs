@@ -32,6 +32,7 @@ pub type SeriesFilter<'s> = &'s dyn Fn(&Series) -> bool;
 pub struct ChartBuilder {
     snapshot: Option<Arc<Snapshot>>,
     span_s: u64,
+    /// The events to mark on every chart.
     pub marks: Vec<EventMark>,
 }
 
@@ -139,13 +140,13 @@ impl ChartBuilder {
         lines: &[(&str, SeriesFilter<'_>)],
         extra_failure_series: Option<(&str, SeriesFilter<'_>)>,
     ) -> Charts {
-        let load_line = |((name, filter), class): ((&str, SeriesFilter<'_>), &'static str)| {
+        let to_line_data = |((name, filter), class): ((&str, SeriesFilter<'_>), &'static str)| {
             (name.to_owned(), class, self.periods(filter, CHART_POINTS))
         };
-        let loaded_lines = Vec::from_iter(lines.iter().copied().zip(COLOUR_CLASSES).map(load_line));
+        let line_data = Vec::from_iter(lines.iter().copied().zip(COLOUR_CLASSES).map(to_line_data));
         let extra_failure_line = extra_failure_series
             .zip(COLOUR_CLASSES.last().copied())
-            .map(load_line);
+            .map(to_line_data);
         // Only the periods' ages are needed here, so the filter matches no series.
         let ages_s = Vec::from_iter(
             self.periods(&|_| false, CHART_POINTS)
@@ -154,7 +155,7 @@ impl ChartBuilder {
         );
 
         let draw = |id_title_unit, extra_line: Option<_>, value_of: fn(&Period) -> Option<f64>| {
-            let lines_with_calls = loaded_lines
+            let lines_with_calls = line_data
                 .iter()
                 .chain(extra_line)
                 .filter(|(.., periods)| periods.iter().any(|period| period.calls > 0.0));

@@ -27,18 +27,21 @@ pub mod export;
 pub mod fields;
 pub mod files;
 pub mod find;
+// Finds the sources that import into a bucket, and the sinks that export its changes.
 pub mod flow;
 pub mod imports;
 pub mod indexes;
 pub mod keys;
 pub mod listing;
 pub mod preview;
+// Describes a bucket's consistency and durability guarantees.
 pub mod promise;
 pub mod queue;
 pub mod record;
 pub mod register;
 pub mod selection;
 pub mod snippets;
+// Counts keys, and finds the most recently written ones.
 pub mod survey;
 pub mod table;
 pub mod upload;

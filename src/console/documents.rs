@@ -393,8 +393,8 @@ impl DocumentPage {
             .cloned();
 
         let last_staged_number = staged.iter().map(|entry| entry.version).max();
-        // Every save changes the highest number among the current and staged versions. Make saves
-        // conditional on that number, so that a concurrent edit is detected.
+        // Saves are conditional on the highest number among the current and staged versions. Every
+        // save changes that number, so a concurrent edit is detected.
         self.base_version = last_staged_number
             .max(
                 current
@@ -522,8 +522,8 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
 /// that the form was rendered with.
 ///
 /// If a newer version has been staged since, returns 0 ("the document must not exist") to force a
-/// conflict. Without this, the change could succeed, because the current version is still a valid
-/// base. The staged version would later replace the user's change without warning.
+/// conflict. Otherwise `seen_version` could be accepted because it is still current, and the staged
+/// version would later replace the user's change without warning.
 fn effective_base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
     let state = node.control.state();
     let now_ms = node.cluster.earliest_time_ms();
@@ -549,9 +549,10 @@ pub async fn change(
 ) -> HandlerResult {
     let name = document_name_in(&uri)?;
 
-    // Handle the rule form before `with_conflict_check`. The middleware has already checked this
-    // form against a control state, and made the write conditional on that state.
-    // `with_conflict_check` would substitute a newer state, and so hide any change made in between.
+    // The rule form must bypass `with_conflict_check`. The middleware has already validated that
+    // form against one version of the cluster configuration, and made the write conditional on that
+    // version. `with_conflict_check` would substitute a newer version, and so miss a conflicting
+    // change made in between.
     if name == routes::DOCUMENT_NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &context, &form)).await;
     }

@@ -44,6 +44,7 @@ impl FilterForm {
         self.has_filter_other_than(&["text"])
     }
 
+    /// Whether a filter in the log page's collapsible "Time and more filters" section is set.
     pub fn has_advanced_filters(&self) -> bool {
         self.has_filter_other_than(&["node", "level", "text"])
     }

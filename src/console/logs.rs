@@ -15,7 +15,7 @@ use crate::members;
 use crate::page;
 use crate::page::{HandlerResult, Page, Refused, RequestContext, Section};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_ROWS_MAX};
+use ringfort_base::limits::{CONSOLE_LOG_ROWS_MAX, LOG_PAGE_LINES_MAX};
 use ringfort_base::time::WallTime;
 use ringfort_diagnostics::log_search::{LineView, LogPage, LogQuery, SilentView};
 use ringfort_http::logs;
@@ -32,9 +32,9 @@ mod rows;
 use histogram::Histogram;
 use rows::{RepeatGroup, RepeatMode};
 
-/// The target number of lines to read for one page, split equally among the machines. Each machine
-/// reads at least a full table (`LOG_ROWS_MAX`) and at most `LOG_PAGE_LINES_MAX`. The target is
-/// small because a live page repeats its search at every update.
+/// The number of lines to read for one page, from all machines together. It is small because a live
+/// page repeats its search at every update. Each machine gets an equal share, but at least
+/// `CONSOLE_LOG_ROWS_MAX` (a full table) and at most `LOG_PAGE_LINES_MAX`.
 const LINES_READ_TARGET: usize = 3 * LOG_PAGE_LINES_MAX;
 
 /// The maximum number of machine names shown in a row that combines repeated lines.
@@ -178,7 +178,7 @@ async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
         view.node_names.len().max(1)
     };
     log_query.lines_max =
-        (LINES_READ_TARGET / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
+        (LINES_READ_TARGET / machine_count).clamp(CONSOLE_LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
     let mut log_page = search(node, &log_query).await?;
 
     rows::remove_duplicates(&mut log_page.lines);

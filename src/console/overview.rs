@@ -39,8 +39,8 @@ mod workload;
 
 /// The maximum number of machines that are shown as tiles. Machines that need attention come first.
 const TILES_MAX: usize = 12;
-/// How many reasons for the health status (`verdict.causes`) are listed. More would push the
-/// machine tiles off the first screen. A link leads to the rest.
+/// The maximum number of causes that are listed under the cluster's health status. More would push
+/// the machine tiles off the first screen. A link leads to the rest.
 const CAUSES_SHOWN: usize = 1;
 /// The timeout for collecting the machines' device counts. It is short, because the page must load
 /// promptly even when a machine hangs.
@@ -56,8 +56,8 @@ struct OverviewPage {
 }
 
 struct OverviewView {
-    /// What the software vendor has sent for an operator to decide: requests for a support bundle,
-    /// and offers of new versions.
+    /// The software vendor's support bundle requests and version offers that await an operator's
+    /// decision.
     pending_vendor_decisions: PendingDecisions,
     /// The cluster's overall health, with its causes.
     verdict: Verdict,

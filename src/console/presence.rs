@@ -11,7 +11,7 @@ use axum::http::Uri;
 use crate::fleets::devices::{self, IdPattern, Standing};
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
-use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_base::limits::CONSOLE_PAGE_ROWS_MAX;
 use ringfort_base::{time, units};
 use ringfort_features::presence::departures::Departure;
 use ringfort_features::presence::view::Listing;
@@ -101,7 +101,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     } else {
         (
             node.presence
-                .list(&bucket, prefix, after_id, PAGE_ROWS_MAX)
+                .list(&bucket, prefix, after_id, CONSOLE_PAGE_ROWS_MAX)
                 .await?,
             node.presence.recent_departures(&bucket, prefix).await?,
         )
@@ -127,7 +127,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         base_url.clone()
     };
     let next_page_url = if shows_departed {
-        let end_index = skip_count.saturating_add(PAGE_ROWS_MAX);
+        let end_index = skip_count.saturating_add(CONSOLE_PAGE_ROWS_MAX);
         (end_index < departures.len()).then(|| format!("{first_page_url}&skip={end_index}"))
     } else {
         online_listing
@@ -152,7 +152,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         departures: departures
             .into_iter()
             .skip(skip_count)
-            .take(PAGE_ROWS_MAX)
+            .take(CONSOLE_PAGE_ROWS_MAX)
             .collect(),
         base_url,
         first_page_url: (!after_id.is_empty() || skip_count > 0).then_some(first_page_url),

@@ -173,7 +173,7 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
         .node_id
         .map(NodeId)
         .filter(|id| node_names.contains_key(id));
-    let live_nodes = node.cluster.live_or_arriving();
+    let live_nodes = node.cluster.live_or_just_joined_nodes();
     let styles = draw::machine_styles(&ring, &live_nodes);
     let drawing = draw::draw(&ring, &styles, &node_names, selected_node);
 
@@ -365,7 +365,7 @@ fn describe_partition(
     }
 }
 
-/// Describes how many machines and zones the cluster can lose.
+/// Describes the fault tolerance: how many machines and zones the cluster can lose.
 pub fn describe_margins(margins: &Margins) -> String {
     let describe =
         |tolerated_count: Option<usize>, singular: &str, plural: &str| match tolerated_count {

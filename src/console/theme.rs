@@ -8,6 +8,7 @@ use crate::page;
 use crate::page::{HandlerResult, THEME_COOKIE, Theme};
 use ringfort_http::problem::Problem;
 
+/// `POST /theme`.
 pub async fn choose(form: Form) -> HandlerResult {
     save_choice(&form)
 }

@@ -69,9 +69,9 @@ fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> 
     HeaderValue::try_from(format!("{prefix}{location}").into_bytes()).ok()
 }
 
-/// Adds the prefix to each HTML attribute that starts with `/`. Skips `value` and `placeholder`,
-/// which may hold user data that the form would save. The `value` of the `next` field is prefixed,
-/// because it is the form's return path.
+/// Adds the prefix to each HTML attribute value that starts with `/`. Skips the attributes `value`
+/// and `placeholder`, which may hold user data that the form would save. The exception is the
+/// `value` of the `next` field, which is the form's return path.
 fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;

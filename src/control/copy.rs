@@ -10,7 +10,7 @@
 //! - It preserves the peers' addresses and keys.
 //! - It reveals that the control directory was rolled back to an older version.
 //!
-//! The copy is rewritten after each important change (see `has_essential_change`), with each
+//! The copy is rewritten after each essential change (see `has_essential_change`), with each
 //! snapshot, and when Raft shuts down.
 
 use std::io;

@@ -1,6 +1,6 @@
-//! The fork file tells the next start which buckets' data to drop, after this node has switched to
-//! another node's Raft log. Such a switch happens when the two logs (histories) have diverged, and
-//! an operator has chosen the other one in a disaster recovery.
+//! The fork file records which buckets' data this node must drop at its next start. It is written
+//! when the node switches to another node's Raft log. That happens when the two logs (histories)
+//! have diverged, and an operator has chosen the other one in a disaster recovery.
 //!
 //! The data must be dropped because a bucket id may mean a different bucket in the new history. The
 //! file is written before the new history's snapshot is stored, and is removed once the data is

@@ -27,7 +27,7 @@ use crate::lane::{RaftClient, RaftTransport, TransportError};
 use crate::level_mark::FormatLevelHook;
 use crate::log::Log;
 use crate::machine::{StateMachine, StateView};
-use crate::match_index::MatchIndexes;
+use crate::match_index::ReplicationProgress;
 use crate::message::{Response, Role, Status};
 use crate::random::random_u64;
 use crate::snapshot;
@@ -103,7 +103,7 @@ struct Inner {
     local_id: NodeId,
     raft: Raft<RaftTypes>,
     log: Log,
-    match_indexes: Arc<MatchIndexes>,
+    match_indexes: Arc<ReplicationProgress>,
     client: Arc<RaftClient>,
     /// The fragments of large requests from peers.
     incoming_transfers: Mutex<IncomingTransfers>,
@@ -119,6 +119,7 @@ struct Inner {
     /// Each new leader commits that command once, so that nodes can detect diverged logs (see
     /// [`divergence`]).
     divergence_marker_ballot: tokio::sync::Mutex<Option<Ballot>>,
+    /// What this node knows about the Raft logs of its peers, for detecting diverged logs.
     peer_histories: Mutex<PeerHistories>,
     /// Becomes true once this node has stored a leader's snapshot from a diverged log. The node
     /// must then restart, to drop the data that belongs to its old log.
@@ -210,7 +211,7 @@ impl Group {
     ) -> Result<(Self, RecoveryReport), JournalError> {
         let stored_snapshot = snapshot::read(dir)?;
         let fatal_error_handler = FatalErrorHandler(Arc::new(Mutex::new(Some(on_fatal_error))));
-        let match_indexes = Arc::new(MatchIndexes::new(local_id.0));
+        let match_indexes = Arc::new(ReplicationProgress::new(local_id.0));
 
         // Open the log.
         let journal_identity = match mode {

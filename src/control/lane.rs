@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::lane::fragments::OutgoingTransfers;
 use crate::log::Log;
 use crate::machine::StateView;
-use crate::match_index::MatchIndexes;
+use crate::match_index::ReplicationProgress;
 use crate::message::{Request, Response, ResponseFrame};
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
@@ -65,7 +65,7 @@ pub struct RaftClient {
     transport: Arc<dyn RaftTransport>,
     state_view: watch::Receiver<StateView>,
     log: Log,
-    match_indexes: Arc<MatchIndexes>,
+    match_indexes: Arc<ReplicationProgress>,
     peers: Mutex<BTreeMap<NodeId, Arc<PeerState>>>,
 }
 
@@ -85,7 +85,7 @@ impl RaftClient {
         transport: Arc<dyn RaftTransport>,
         state_view: watch::Receiver<StateView>,
         log: Log,
-        match_indexes: Arc<MatchIndexes>,
+        match_indexes: Arc<ReplicationProgress>,
     ) -> Self {
         Self {
             transport,

@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 use crate::level_mark::FormatLevelHook;
 use crate::log::kept::LogCache;
 use crate::log::record::{PurgeCheckpoint, RaftRecord};
-use crate::match_index::MatchIndexes;
+use crate::match_index::ReplicationProgress;
 use crate::types::{Ballot, EntryId, Members, RaftTypes};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::time::Uptime;
@@ -60,8 +60,8 @@ pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
     later_segment_bytes: FIRST_SEGMENT_BYTES,
 };
 
-/// Tells the cache where each journal group ends, and thus where the next one begins. A journal
-/// group is one group commit: the records that are written with one sync.
+/// Records in the cache where each journal group ends. A journal group is one group commit: the
+/// records that are written with one sync.
 struct JournalGroupTracker(Arc<Mutex<LogCache>>);
 
 impl writer::CommitListener for JournalGroupTracker {
@@ -85,7 +85,7 @@ impl writer::CommitListener for JournalGroupTracker {
 pub struct Log {
     journal: Arc<Journal<FsDisk>>,
     cache: Arc<Mutex<LogCache>>,
-    match_indexes: Arc<MatchIndexes>,
+    match_indexes: Arc<ReplicationProgress>,
     /// One plus the [`Uptime`] in milliseconds at which the current write began, or 0 if no write
     /// is in progress.
     write_started_ms: Arc<AtomicU64>,
@@ -104,7 +104,7 @@ impl Log {
         dir: &Path,
         identity: Option<JournalIdentity>,
         last_in_snapshot: Option<EntryId>,
-        match_indexes: Arc<MatchIndexes>,
+        match_indexes: Arc<ReplicationProgress>,
         on_fatal_error: OnPoison,
     ) -> Result<(Self, RecoveryReport), JournalError> {
         // Replay the journal into the cache.
@@ -281,16 +281,16 @@ impl Log {
 
             // Wait until the submitted records are durable. Pause before the next attempt if the
             // disk is full, or if the journal was too busy to accept any record.
-            let mut must_retry = submitted.is_empty();
+            let mut must_pause = submitted.is_empty();
             for (sequence, ack_receiver) in submitted {
                 match ack_receiver.await.unwrap_or(Err(CommitError::Unknown)) {
                     Ok(()) => sequences.push(sequence),
-                    Err(CommitError::NoSpace) => must_retry = true,
+                    Err(CommitError::NoSpace) => must_pause = true,
                     Err(error @ CommitError::Unknown) => return Err(write_error(error)),
                 }
             }
 
-            if must_retry {
+            if must_pause {
                 tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
             }
         }
@@ -352,7 +352,8 @@ impl RaftLogStorage<RaftTypes> for Log {
             return Ok(());
         };
 
-        // As an independent check of openraft, verify that a majority is known to have the entry.
+        // Verify that a majority is known to have the committed entry, as a safeguard against a bug
+        // in openraft.
         {
             let mut cache = self.cache.lock();
             let last_index = cache.last_entry().map(|id| id.index);

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use crate::fork::Fork;
 use crate::level_mark::FormatLevelHook;
-use crate::match_index::MatchIndexes;
+use crate::match_index::ReplicationProgress;
 use crate::snapshot;
 use crate::snapshot::SnapshotWriter;
 use crate::types::{ApplyResult, EntryId, MembershipEntry, RaftTypes, index_after};
@@ -62,7 +62,7 @@ pub struct StateMachine {
     membership: MembershipEntry,
     view_sender: watch::Sender<StateView>,
     snapshot_writer: Arc<SnapshotWriter>,
-    match_indexes: Arc<MatchIndexes>,
+    match_indexes: Arc<ReplicationProgress>,
     format_level_hook: FormatLevelHook,
     /// False while old entries are replayed at startup. A replayed command must not write its audit
     /// entry to the `tracing` log a second time.
@@ -75,7 +75,7 @@ impl StateMachine {
     pub fn new(
         initial_snapshot: snapshot::Snapshot,
         snapshot_writer: Arc<SnapshotWriter>,
-        match_indexes: Arc<MatchIndexes>,
+        match_indexes: Arc<ReplicationProgress>,
         format_level_hook: FormatLevelHook,
     ) -> Self {
         match_indexes.record_snapshot(initial_snapshot.last_entry.map(|id| id.index));
@@ -108,8 +108,9 @@ impl StateMachine {
         Arc::clone(&self.is_replay_finished)
     }
 
-    /// Returns a flag that becomes true once this node has stored a leader's snapshot from a
-    /// diverged log. The state machine then applies no more entries, and the node must restart.
+    /// Returns a flag that becomes true once this node has stored a snapshot from a leader whose
+    /// log has diverged from this node's. The state machine then applies no more entries, and the
+    /// node must restart.
     pub fn watch_must_restart(&self) -> watch::Receiver<bool> {
         self.must_restart.subscribe()
     }
@@ -370,13 +371,13 @@ async fn write_snapshot_file(
         .map_err(io::Error::other)?
 }
 
-/// Writes a snapshot of one state.
+/// Writes a snapshot of the control state as it was when the builder was created.
 pub struct SnapshotBuilder {
     last_applied: Option<EntryId>,
     membership: MembershipEntry,
     state: Arc<State>,
     snapshot_writer: Arc<SnapshotWriter>,
-    match_indexes: Arc<MatchIndexes>,
+    match_indexes: Arc<ReplicationProgress>,
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {

@@ -14,8 +14,9 @@ use tokio::sync::watch;
 
 use crate::types::{Ballot, EntryId, Members};
 
-/// The replication progress that the log, the state machine and the network share.
-pub struct MatchIndexes {
+/// The followers' acknowledgements, and the state of this node's snapshot. The Raft log, the state
+/// machine and the network layer share one instance.
+pub struct ReplicationProgress {
     local_id: u64,
     table: Mutex<MatchTable>,
     snapshot_progress: watch::Sender<SnapshotProgress>,
@@ -58,7 +59,7 @@ pub struct CommitWithoutMajority {
     match_indexes: BTreeMap<u64, u64>,
 }
 
-impl MatchIndexes {
+impl ReplicationProgress {
     pub fn new(local_id: u64) -> Self {
         Self {
             local_id,
@@ -227,7 +228,7 @@ impl MatchIndexes {
 mod tests {
     use std::time::Duration;
 
-    use super::MatchIndexes;
+    use super::ReplicationProgress;
     use crate::types::{Ballot, EntryId, Members};
     use ringfort_base::time;
 
@@ -254,9 +255,9 @@ mod tests {
 
     #[test]
     fn a_commit_without_a_majority_is_an_error() {
-        let match_indexes = MatchIndexes::new(1);
+        let progress = ReplicationProgress::new(1);
         let check = |index, local_last_index, ballot| {
-            match_indexes.check_commit(
+            progress.check_commit(
                 entry_id(index),
                 Some(local_last_index),
                 Some(ballot),
@@ -266,8 +267,8 @@ mod tests {
         let violation = check(5, 5, LEADER_BALLOT).unwrap_err().to_string();
         assert!(violation.contains("entry 5"), "{violation}");
         assert!(violation.contains("{1, 2, 3}"), "{violation}");
-        match_indexes.record_response(LEADER_BALLOT, 4, Some(9), time::mono());
-        match_indexes.record_response(LEADER_BALLOT, 2, Some(4), time::mono());
+        progress.record_response(LEADER_BALLOT, 4, Some(9), time::mono());
+        progress.record_response(LEADER_BALLOT, 2, Some(4), time::mono());
         assert!(
             check(5, 5, LEADER_BALLOT).is_err(),
             "a learner does not count"
@@ -276,13 +277,13 @@ mod tests {
             check(4, 5, LEADER_BALLOT).is_ok(),
             "a learner does not count"
         );
-        match_indexes.record_response(LEADER_BALLOT, 2, Some(5), time::mono());
-        match_indexes.record_response(LEADER_BALLOT, 2, Some(3), time::mono());
+        progress.record_response(LEADER_BALLOT, 2, Some(5), time::mono());
+        progress.record_response(LEADER_BALLOT, 2, Some(3), time::mono());
         assert!(
             check(5, 5, LEADER_BALLOT).is_ok(),
             "a late answer takes nothing back"
         );
-        match_indexes.record_response(
+        progress.record_response(
             Ballot {
                 term: 2,
                 ..LEADER_BALLOT
@@ -329,7 +330,7 @@ mod tests {
             learners: [].into(),
         };
         let check = |index| {
-            match_indexes.check_commit(
+            progress.check_commit(
                 entry_id(index),
                 Some(9),
                 Some(LEADER_BALLOT),
@@ -342,11 +343,11 @@ mod tests {
 
     #[test]
     fn the_confirmation_time_is_the_send_time_of_the_acknowledged_requests() {
-        let match_indexes = MatchIndexes::new(1);
+        let progress = ReplicationProgress::new(1);
         let now = time::mono();
         let ago = |ms| now.checked_sub(Duration::from_millis(ms)).unwrap();
         let confirmed_at =
-            |members: &Members| match_indexes.majority_confirmed_at(LEADER_BALLOT, members, now);
+            |members: &Members| progress.majority_confirmed_at(LEADER_BALLOT, members, now);
         assert_eq!(
             (
                 confirmed_at(&Members::with_sole_voter(1)),
@@ -354,9 +355,9 @@ mod tests {
             ),
             (Some(now), None)
         );
-        match_indexes.record_response(LEADER_BALLOT, 2, None, ago(50));
-        match_indexes.record_response(LEADER_BALLOT, 3, None, ago(10));
-        match_indexes.record_response(LEADER_BALLOT, 3, None, ago(20));
+        progress.record_response(LEADER_BALLOT, 2, None, ago(50));
+        progress.record_response(LEADER_BALLOT, 3, None, ago(10));
+        progress.record_response(LEADER_BALLOT, 3, None, ago(20));
         assert_eq!(confirmed_at(&three_voters()), Some(ago(10)));
         let joint_members = Members {
             voters: vec![[1, 2, 3].into(), [2, 3].into()],
@@ -364,7 +365,7 @@ mod tests {
         };
         assert_eq!(confirmed_at(&joint_members), Some(ago(50)), "two of two");
         assert_eq!(
-            match_indexes.majority_confirmed_at(
+            progress.majority_confirmed_at(
                 Ballot {
                     term: 4,
                     ..LEADER_BALLOT
@@ -378,27 +379,27 @@ mod tests {
 
     #[tokio::test]
     async fn a_purge_waits_until_the_received_snapshot_is_on_disk() {
-        let match_indexes = MatchIndexes::new(1);
-        match_indexes.wait_for_snapshot(7).await.unwrap();
-        match_indexes.record_snapshot_incoming();
+        let progress = ReplicationProgress::new(1);
+        progress.wait_for_snapshot(7).await.unwrap();
+        progress.record_snapshot_incoming();
         let wait_briefly = |last_purged_index| {
             tokio::time::timeout(
                 Duration::from_millis(1),
-                match_indexes.wait_for_snapshot(last_purged_index),
+                progress.wait_for_snapshot(last_purged_index),
             )
         };
         assert!(wait_briefly(7).await.is_err());
-        match_indexes.record_snapshot(Some(7));
+        progress.record_snapshot(Some(7));
         assert!(wait_briefly(7).await.is_ok_and(|result| result.is_ok()));
-        match_indexes.record_snapshot_incoming();
+        progress.record_snapshot_incoming();
         assert!(wait_briefly(7).await.is_ok());
         assert!(wait_briefly(8).await.is_err());
         // Recording an older snapshot changes nothing. This node may finish building one after it
         // has received a newer one.
-        match_indexes.record_snapshot(Some(5));
+        progress.record_snapshot(Some(5));
         assert!(wait_briefly(7).await.is_ok());
         assert!(wait_briefly(8).await.is_err());
-        match_indexes.record_snapshot_failure();
+        progress.record_snapshot_failure();
         assert!(wait_briefly(7).await.is_ok_and(|result| result.is_ok()));
         assert!(wait_briefly(8).await.is_ok_and(|result| result.is_err()));
     }

@@ -82,8 +82,9 @@ pub enum Request {
     /// Asks whether the receiver is barred from voting because it has lost a part of its Raft log.
     /// Releases before 0.5.0 respond `Unable`.
     HasLostVote,
-    /// A fragment of a large request. All fragments of one request have the same transfer id. This
-    /// variant and all later ones were added in release 0.6.0.
+    /// A fragment of a large request. All fragments of one request have the same transfer id.
+    ///
+    /// This variant and all later ones were added in release 0.6.0.
     Fragment {
         transfer_id: u64,
         offset: u32,
@@ -144,8 +145,9 @@ pub enum Response {
     OutdatedGeneration,
     /// The responder cannot serve the request now. The string is the reason.
     Unable(String),
+    /// Whether the responder is barred from voting because it has lost a part of its Raft log.
     HasLostVote(bool),
-    /// The leader must send [`Request::Introduce`] first.
+    /// The leader must send its log summary ([`Request::Introduce`]) before it sends entries.
     NeedsIntroduction,
     /// Rejects [`Request::Introduce`], because the responder has applied entries that the leader
     /// lacks.
@@ -184,8 +186,8 @@ pub enum AppendOutcome {
 /// changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProposalOutcome {
-    /// The command is committed, or changes nothing. Its effect is visible on a node that has
-    /// applied all entries before `next_index`.
+    /// The command is committed, or would not change the state. Its effect is visible on a node
+    /// that has applied all entries before `next_index`.
     Done {
         applied: Applied,
         next_index: u64,

@@ -78,8 +78,9 @@ fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
 /// Reads the control directory without changing it. Fails with `Corrupt` if the directory is
 /// damaged or has the `OUTDATED_MARKER`.
 ///
-/// Also fails with `Corrupt` if the log has lost applied entries. The backup [copy] of the Raft
-/// state machine, which is stored next to the directory, reveals such a loss.
+/// Also fails with `Corrupt` if the log has lost applied entries. Such a loss is detected by
+/// comparing the log with the backup [copy] of the Raft state machine, which is stored next to the
+/// directory.
 fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     if is_outdated(dir)? {
         let reason = "it is older than the stored data, which has buckets that it does not know";
@@ -228,9 +229,9 @@ pub async fn request_status(
     Ok(PeerStatus::Status(status))
 }
 
-/// Whether a peer confirms that it is barred from voting because it has lost data. Returns false if
-/// the peer does not respond. That is safe, because wrongly counting the peer as a working voter
-/// can at worst prevent a recovery.
+/// Whether a peer confirms that it is barred from voting because it has lost a part of its Raft
+/// log. Returns false if the peer does not respond. That is safe, because wrongly counting the peer
+/// as a working voter can at worst prevent a recovery.
 pub async fn confirms_barred_from_voting(
     transport: &dyn RaftTransport,
     peer: NodeId,

@@ -327,9 +327,9 @@ impl Launcher {
             .args(&self.arguments)
             .envs(self.handover_env_vars())
             .env(LAUNCHER_RELEASE_VAR, release::own());
-        // The launcher sends keep-alives to systemd's watchdog only during the probation, so the
-        // new supervisor must send them. It would not if `WATCHDOG_PID` named the launcher, so
-        // remove that variable.
+        // The new supervisor must send keep-alives to systemd's watchdog, because the launcher does
+        // so only during the probation. Remove `WATCHDOG_PID`: it names the launcher, and would
+        // stop the supervisor from sending them.
         command
             .env(LAUNCHER_PID_ENV, std::process::id().to_string())
             .env_remove("WATCHDOG_PID");

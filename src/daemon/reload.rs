@@ -46,13 +46,14 @@ pub enum ApplyError {
 /// The sole owner of the active configuration. It also applies the TLS certificate and the log
 /// filter that the configuration specifies.
 pub struct Reloader {
-    run_arguments: NodeArguments,
+    node_arguments: NodeArguments,
     active_config: Config,
     /// The configuration as last read. It differs from `active_config` in the settings that need a
     /// restart.
     last_read_config: Config,
     node: Node,
     tls: Option<Tls>,
+    /// The description of the served certificate that is published to the rest of the node.
     certificate_view: Option<CertificateView>,
     /// The whole certificate chain that is served.
     served_chain: Vec<CertificateDer<'static>>,
@@ -62,13 +63,13 @@ pub struct Reloader {
 impl Reloader {
     /// Creates the reloader. If HTTPS is used, also validates or issues the server certificate.
     pub fn start(
-        run_arguments: &NodeArguments,
+        node_arguments: &NodeArguments,
         config: &Config,
         node: &Node,
         set_log_filter: SetLogFilter,
     ) -> Result<Self, ApplyError> {
         let mut reloader = Self {
-            run_arguments: run_arguments.clone(),
+            node_arguments: node_arguments.clone(),
             active_config: config.clone(),
             last_read_config: config.clone(),
             node: node.clone(),
@@ -173,7 +174,7 @@ impl Reloader {
 
     /// Checks that a node would start with the configuration on disk.
     fn check_config_on_disk(&self) -> Result<(), ApplyError> {
-        if let Some(files) = operator_cert_files(&self.run_arguments.read_config()?)? {
+        if let Some(files) = operator_cert_files(&self.node_arguments.read_config()?)? {
             // Ignore the validity period, because a starting node ignores it too.
             certificate::load_customer_certificate_ignoring_dates(&files)?;
         }
@@ -202,7 +203,7 @@ impl Reloader {
     }
 
     fn try_reload(&mut self) -> Result<Reloaded, ApplyError> {
-        let new_config = self.run_arguments.read_config()?;
+        let new_config = self.node_arguments.read_config()?;
         let next_active_config = self.active_config.with_reloadable_values_of(&new_config);
         let server_cert = self.certificate_for(&next_active_config)?;
         let certificate_changed = self.install_certificate(server_cert)?;

@@ -89,7 +89,7 @@ async fn serve(config: &Config, logs: &Logs, handover_text: &str) -> Result<Exit
     let name = config.name();
     let host_names = config.certificate_names();
     let disk_reserve = config.disk_reserve();
-    let age_key = config
+    let support_key = config
         .support_key()
         .or_else(|| support::read_saved_key(&data_dir));
     let rescue = Rescue::open(RescueOptions {
@@ -98,7 +98,7 @@ async fn serve(config: &Config, logs: &Logs, handover_text: &str) -> Result<Exit
         host_names,
         reserve_bytes: disk_reserve,
         handover,
-        age_key,
+        age_key: support_key,
     });
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error))?;
     rescue.start_log_file(logs);

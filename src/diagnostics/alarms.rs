@@ -197,7 +197,7 @@ impl Alarms {
     /// Like [`Self::list`], but also requests the details of each gossiped alarm from the peer that
     /// raised it. Gossip carries only alarm codes. Without the details, alarms with the same code
     /// but different causes would be merged.
-    pub async fn list_with_causes(&self) -> Vec<Alarm> {
+    pub async fn list_with_details(&self) -> Vec<Alarm> {
         self.merge_shared_alarms(self.fetch_alarm_details(self.unmerged_alarms()).await)
     }
 
@@ -210,7 +210,7 @@ impl Alarms {
             .iter()
             .any(|alarm| alarm.code.is_about_usage() || alarm.code.has_common_cause())
         {
-            return self.list_with_causes().await;
+            return self.list_with_details().await;
         }
         alarms
     }
@@ -447,7 +447,7 @@ impl Alarms {
             ));
         }
 
-        let p99_ms = self.sampler.slow_sync_p99_ms()?;
+        let p99_upper_bound_ms = self.sampler.slow_sync_p99_ms()?;
 
         // A sync also seems slow when the process is starved of CPU time. Late timers indicate such
         // starvation, so do not blame the disk then.
@@ -457,7 +457,7 @@ impl Alarms {
         }
         Some(format!(
             "The disk is slow: in the last minute, 1 of 100 syncs took {} ms or more.",
-            p99_ms / 2
+            p99_upper_bound_ms / 2
         ))
     }
 
@@ -714,13 +714,13 @@ impl Alarms {
                 };
                 findings.extend(members::down_findings(*node, member, peer, evidence));
 
-                let break_count = self.membership.link_monitor.break_count(*node);
+                let disconnect_count = self.membership.link_monitor.break_count(*node);
                 findings.extend(links::flapping_link_finding(
                     *node,
                     member,
                     peer,
                     &local_node_label,
-                    break_count,
+                    disconnect_count,
                 ));
                 suspicion_counts.insert(*node, self.membership.suspicion_count(*node));
             }
@@ -793,9 +793,9 @@ impl Alarms {
 }
 
 impl AllAlarms {
-    /// Removes the `member_vanished` alarms about nodes that have just responded to the request for
-    /// alarms, and the `member_down` alarms that follow from them. Such a node is alive, and is
-    /// only unreachable for the node that raised the alarm.
+    /// Removes each `member_vanished` alarm about a node that has just responded to the request for
+    /// alarms. That node is alive, although the node that raised the alarm cannot reach it. Also
+    /// removes the `member_down` alarms caused by a removed alarm.
     fn remove_false_vanished_alarms(&mut self) {
         let errors_by_node = &self.errors_by_node;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {

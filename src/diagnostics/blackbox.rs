@@ -191,7 +191,7 @@ impl BlackBox {
         if position.is_none() {
             let log_name = log_name.to_owned();
             last_timestamp = self
-                .request_last_timestamp(holder, DiagnosisRequest::LogEnd { log: log_name })
+                .send_log_request(holder, DiagnosisRequest::LogEnd { log: log_name })
                 .await?;
         }
 
@@ -210,7 +210,7 @@ impl BlackBox {
 
         if !lines.is_empty() {
             let log_name = log_name.to_owned();
-            self.request_last_timestamp(
+            self.send_log_request(
                 holder,
                 DiagnosisRequest::StoreLines {
                     log: log_name,
@@ -227,7 +227,7 @@ impl BlackBox {
     /// Sends a `LogEnd` or `StoreLines` request to a holder, and returns the timestamp of the last
     /// line in the holder's copy. Returns `None` if the request failed, and `Some(None)` if the
     /// copy is empty.
-    async fn request_last_timestamp(
+    async fn send_log_request(
         &self,
         holder: NodeId,
         request: DiagnosisRequest,
@@ -276,7 +276,7 @@ impl BlackBox {
         log_name: String,
         lines: Vec<Blob>,
     ) -> DiagnosisResponse {
-        if lines.len() > REQUEST_LINES_MAX || self.disk.check_space().is_err() {
+        if lines.len() > REQUEST_LINES_MAX || self.disk.check_accepts_writes().is_err() {
             return DiagnosisResponse::Refused(
                 "there is no room for lines of others now".to_owned(),
             );
@@ -438,14 +438,14 @@ fn read_batch(reader: &Reader, position: u64) -> io::Result<LineBatch> {
 }
 
 fn open_copy(dir: &Path, log_name: &str) -> io::Result<OpenCopy> {
-    let total_bytes = if log_name == logs::LOG_DIR {
+    let total_bytes_max = if log_name == logs::LOG_DIR {
         BOX_MAIN_LOG_BYTES_MAX
     } else {
         BOX_SMALL_LOG_BYTES_MAX
     };
     let size_limits = SizeLimits {
-        segment_bytes: LOG_SEGMENT_BYTES.min(total_bytes / 4),
-        total_bytes,
+        segment_bytes: LOG_SEGMENT_BYTES.min(total_bytes_max / 4),
+        total_bytes: total_bytes_max,
     };
 
     let writer = Writer::open(dir, size_limits, logs::indexed_properties)?;
@@ -580,7 +580,7 @@ impl Worker<Option<SenderState>> for BlackBox {
             .retain(|(node, _), _| holders.contains(node));
 
         // Send nothing if a test has disabled log replication through fault injection.
-        sender_state.is_caught_up = !spare::skips_blackbox();
+        sender_state.is_caught_up = !spare::is_black_box_off();
         if sender_state.is_caught_up {
             for holder in holders {
                 for log_name in REPLICATED_LOGS {

@@ -244,12 +244,12 @@ pub struct Bundles {
     summaries: Arc<SummaryCollector>,
     recent_bundles: Mutex<VecDeque<Arc<Bundle>>>,
     creation_lock: tokio::sync::Mutex<()>,
-    /// Guards the local file that holds audit entries about bundles until the audit log is writable
-    /// again. See [`history`].
+    /// Guards the local file of pending audit entries. An entry about a bundle waits there while
+    /// the audit log is not writable. See [`history`].
     history_lock: Mutex<()>,
-    /// Whether that local file may hold pending audit entries. It starts as true, because the file
-    /// has not been read yet.
-    may_have_unaudited_steps: AtomicBool,
+    /// Whether the file of pending audit entries may be non-empty. It starts as true, because the
+    /// file has not been read yet.
+    may_have_pending_audit_entries: AtomicBool,
 }
 
 impl Bundles {
@@ -290,7 +290,7 @@ impl Bundles {
             recent_bundles: Mutex::default(),
             creation_lock: tokio::sync::Mutex::default(),
             history_lock: Mutex::default(),
-            may_have_unaudited_steps: AtomicBool::new(true),
+            may_have_pending_audit_entries: AtomicBool::new(true),
         }
     }
 

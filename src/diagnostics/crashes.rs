@@ -117,8 +117,8 @@ pub struct CrashReports {
     stopping: ShutdownSignal,
     peer_exits: Arc<PeerExits>,
     timeline: Arc<Timeline>,
-    /// The repeat count of each reported failure of the customer's app. An entry is removed once
-    /// its count can no longer rise.
+    /// For each crash report about the customer's app, how often the same failure has recurred. An
+    /// entry is removed once its count can no longer rise.
     tracked_repeats: Mutex<BTreeMap<CrashId, TrackedRepeats>>,
 }
 
@@ -160,8 +160,8 @@ impl CrashReports {
                     flight::record_panics_reported(panic.number);
                 }
                 Ok(()) = control_changes.changed() => self.save_peer_list(&mut saved_list).await,
-                _at = peer_list_timer.tick() => self.save_peer_list(&mut saved_list).await,
-                _at = delivery_timer.tick() => {
+                _tick = peer_list_timer.tick() => self.save_peer_list(&mut saved_list).await,
+                _tick = delivery_timer.tick() => {
                     self.save_repeat_counts(repeated::SAVE_INTERVAL).await;
                     self.deliver_all().await;
                 }
@@ -323,8 +323,8 @@ impl CrashReports {
 
     /// Sends a stored report to [`CRASH_REPORT_COPIES`] peers, or to all peers if there are fewer.
     async fn deliver(&self, id: &CrashId) {
-        let blackbox_peers = self.peer_exits.blackbox_peers();
-        let copies_needed = CRASH_REPORT_COPIES.min(blackbox_peers.len());
+        let candidate_peers = self.peer_exits.blackbox_peers();
+        let copies_needed = CRASH_REPORT_COPIES.min(candidate_peers.len());
         let crash_dir = self.crash_dir();
         let report_id = id.clone();
         let read_task =
@@ -340,7 +340,7 @@ impl CrashReports {
             }
             Ok(Some(report)) => {
                 let request = DiagnosisRequest::StoreCrash(Blob(report.encode().into()));
-                for peer in blackbox_peers {
+                for peer in candidate_peers {
                     if delivered_copies >= copies_needed {
                         break;
                     }

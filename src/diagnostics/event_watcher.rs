@@ -233,6 +233,7 @@ pub struct PreviousCheck {
     /// Counts the keys that replica repair has copied to this node and that no event has reported
     /// yet.
     unreported_repairs: RepairAccumulator,
+    /// The control state (the cluster's Raft-replicated metadata) at the previous check.
     state: Arc<State>,
     last_audit_seq: u64,
     peer_status_changes: watch::Receiver<Arc<PeerStatuses>>,

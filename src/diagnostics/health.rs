@@ -168,12 +168,12 @@ impl DiskMonitor {
             || self.disk.health().is_index_stalled;
         self.cluster.set_impaired(
             Impairment::Disk,
-            is_stalled || self.disk.check_space().is_err(),
+            is_stalled || self.disk.check_accepts_writes().is_err(),
         );
     }
 
-    /// Exits if the index has failed or stalled, so that the process is restarted. After a failure,
-    /// it exits only once the disk has free space, and not during shutdown.
+    /// Exits if the index has failed or stalled, so that the process is restarted. For a failed
+    /// index, it waits until the disk has free space, and does nothing during a shutdown.
     fn exit_if_index_failed(&self) {
         let progress = self.store.index_progress();
         let index_dir = self.disk.dir().join("index");
@@ -181,7 +181,7 @@ impl DiskMonitor {
         if let Some(failure) = progress.failure() {
             let mut health = self.disk.health.write();
             health.index_failed_while_full |= failure.is_disk_full || health.is_full;
-            let failed_for_space = health.index_failed_while_full;
+            let failed_while_disk_full = health.index_failed_while_full;
             // A restart does not help until there is free disk space.
             let has_free_space = health
                 .space
@@ -189,16 +189,16 @@ impl DiskMonitor {
             drop(health);
 
             if has_free_space && !self.stopping.has_begun() {
-                if failed_for_space {
+                if failed_while_disk_full {
                     // The next start need not check the index. It failed only for lack of space, so
                     // its table files are intact, and the journal has the remaining writes.
                     tracing::error!(
                         reason = failure.reason,
                         "the index found no room; the process restarts"
                     );
-                    // Exit without notifying the peers, because that takes time. The disk has space
-                    // again, so during the wait the node would accept writes that its failed index
-                    // cannot apply.
+                    // Exit at once, without notifying the peers. The disk has space again, so
+                    // during any delay the node would accept writes that its failed index cannot
+                    // apply.
                     exit::die(Exit::TryAgain);
                 }
                 exit_for_index_check(&index_dir, &failure.reason);

@@ -346,7 +346,7 @@ impl Introspection {
     }
 }
 
-fn process_view(started_at: Instant, late_percent: u64) -> ProcessView {
+fn process_view(started_at: Instant, timer_late_percent: u64) -> ProcessView {
     let pid = std::process::id();
     let local_cgroup = cgroup::MemoryCgroup::of_this_process();
     let memory = procfs::memory_usage(pid, local_cgroup.as_ref());
@@ -364,7 +364,7 @@ fn process_view(started_at: Instant, late_percent: u64) -> ProcessView {
         open_files_max: open_files::limit() as u64,
         sockets,
         cpu_limit_percent: cgroup::processor_limit().map(|limit| limit.percent),
-        timer_late_percent: Some(late_percent),
+        timer_late_percent: Some(timer_late_percent),
     }
 }
 

@@ -183,7 +183,8 @@ impl LogSearch {
         Filter::new(query.search.clone(), query.after, query.before)?;
 
         let nodes = self.nodes_to_query(query.node).into_iter();
-        let requests = nodes.map(|node| self.lines_of(node, query.to_lines_request(query.after)));
+        let requests =
+            nodes.map(|node| self.fetch_node_lines(node, query.to_lines_request(query.after)));
         let responses = join_all(requests).await;
         Ok(self.merge_page(responses, direction_of(query.after), query.lines_max))
     }
@@ -203,9 +204,9 @@ impl LogSearch {
         nodes
     }
 
-    /// Fetches the lines of one node, from the node itself or else from its most up-to-date black
-    /// box.
-    async fn lines_of(&self, node: NodeId, mut request: LinesRequest) -> NodeLines {
+    /// Fetches the lines of one node. If the node does not supply them, reads the most up-to-date
+    /// copy of its log (black box) on another node.
+    async fn fetch_node_lines(&self, node: NodeId, mut request: LinesRequest) -> NodeLines {
         let failure = match self
             .cluster
             .diagnose_local_or_peer(
@@ -466,7 +467,7 @@ pub fn search_log(reader: &Reader, request: &LinesRequest) -> std::io::Result<Li
         since: filter.min_timestamp(),
         until: filter.max_timestamp().min(search_end),
         level_max: filter.level_max(),
-        search_bits: filter.target_bits(),
+        search_bits: filter.target_bloom_bit(),
         lines_max: usize::try_from(request.lines_max)
             .unwrap_or(usize::MAX)
             .min(ringfort_base::limits::LOG_PAGE_LINES_MAX),
@@ -524,7 +525,7 @@ impl LogFollower {
 
         let requests = nodes.into_iter().map(|node| {
             let after = self.positions.get(&node).copied().unwrap_or(self.start_key);
-            log_search.lines_of(node, self.query.to_lines_request(Some(after)))
+            log_search.fetch_node_lines(node, self.query.to_lines_request(Some(after)))
         });
         let mut responses = join_all(requests).await;
 
@@ -557,9 +558,9 @@ impl LogFollower {
                 *position = LineKey::first_at(last_key_in_log.stamp);
             }
 
-            // With `stopped_at` set, the merge would withhold the later lines of all nodes, to keep
-            // one shared cursor valid. A follower does not need that, because it has a position for
-            // each node.
+            // `stopped_at` is the timestamp at which a node's search ended early. The merge would
+            // withhold all nodes' lines after that timestamp, to keep one shared cursor valid.
+            // Clear it, because a follower has a separate position for each node.
             matches.stopped_at = None;
         }
 

@@ -141,7 +141,7 @@ struct FilterState {
 
 struct LogFile {
     dir: PathBuf,
-    writer: Mutex<Option<thread::JoinHandle<()>>>,
+    writer_thread: Mutex<Option<thread::JoinHandle<()>>>,
 }
 
 /// A `tracing` macro call in the source code, identified by the address of its metadata.
@@ -408,8 +408,8 @@ impl Logs {
         let logs = self.clone();
         let next_sequence_number =
             last_header.map_or(1, |last_header| last_header.key.sequence_number + 1);
-        let run_appender = move || {
-            Appender {
+        let run_writer_thread = move || {
+            WriterThread {
                 logs,
                 writer,
                 node,
@@ -422,11 +422,11 @@ impl Logs {
         };
         let thread = thread::Builder::new()
             .name("log".to_owned())
-            .spawn(run_appender)?;
+            .spawn(run_writer_thread)?;
 
         let log = LogFile {
             dir: dir.to_owned(),
-            writer: Mutex::new(Some(thread)),
+            writer_thread: Mutex::new(Some(thread)),
         };
         let _already_set = self.0.log_file.set(log);
         Ok(())
@@ -437,14 +437,14 @@ impl Logs {
         self.0.queue.lock().is_closing = true;
         self.0.queue_changed.notify_all();
 
-        let writer = self
+        let writer_thread = self
             .0
             .log_file
             .get()
-            .and_then(|log| log.writer.lock().take());
-        if let Some(writer) = writer {
+            .and_then(|log| log.writer_thread.lock().take());
+        if let Some(writer_thread) = writer_thread {
             // Ignore a panic of the writer thread, because no writer is left to log it.
-            let _join_result = writer.join();
+            let _join_result = writer_thread.join();
         }
     }
 
@@ -469,8 +469,8 @@ impl Logs {
         }
     }
 
-    /// Applies the call site's rate limit to a line. For an allowed line, the verdict also counts
-    /// the preceding lines that were dropped.
+    /// Applies the call site's rate limit to a line. If the line is allowed, the result includes
+    /// the number of lines from that call site that were dropped before it.
     fn check_rate_limit(&self, metadata: &'static Metadata<'static>) -> FloodVerdict {
         self.0
             .rate_limiter
@@ -624,7 +624,7 @@ fn is_systemd_journal(file: &impl AsFd) -> bool {
 fn build_filter(configured_filter: &str, temporary_levels: &[TemporaryLevel]) -> EnvFilter {
     let overrides: String = temporary_levels
         .iter()
-        .map(|it| format!(",{}={}", it.target, it.level))
+        .map(|temporary| format!(",{}={}", temporary.target, temporary.level))
         .collect();
     let directives_with = |filter: &str| {
         module_name::filter_with_compiler_names(&format!(
@@ -658,8 +658,8 @@ fn format_line(wall_ms: u64, level: Level, body: &str, style: StderrStyle) -> St
     }
 }
 
-/// The state of the thread that appends queued lines to the log.
-struct Appender {
+/// The state of the writer thread, which appends the queued lines to the log file.
+struct WriterThread {
     logs: Logs,
     writer: Writer,
     node: NodeId,
@@ -671,7 +671,7 @@ struct Appender {
     has_unsynced_lines: bool,
 }
 
-impl Appender {
+impl WriterThread {
     fn run(mut self) {
         loop {
             let (batch, dropped_count, is_closing) = self.wait_for_batch();
@@ -691,7 +691,7 @@ impl Appender {
             self.handle_tick();
 
             if is_closing {
-                let _unsynced = self.writer.sync();
+                let _sync_result = self.writer.sync();
                 return;
             }
         }
@@ -757,13 +757,13 @@ impl Appender {
     /// Reports dropped lines, ends expired temporary levels, copies the supervisor process's lines
     /// and syncs the log.
     fn handle_tick(&mut self) {
-        let ended_floods = self
+        let unreported_drops = self
             .logs
             .0
             .rate_limiter
             .lock()
             .take_quiet_site_drops(Uptime::now().as_millis());
-        for (call_site, dropped_count) in ended_floods {
+        for (call_site, dropped_count) in unreported_drops {
             self.logs.report_dropped(call_site.0.name(), dropped_count);
         }
 
@@ -772,7 +772,7 @@ impl Appender {
 
         if self.has_unsynced_lines && self.synced_at.elapsed() >= LOG_SYNC_INTERVAL {
             // Ignore the error, because the log stays useful even if it cannot be synced.
-            let _unsynced = self.writer.sync();
+            let _sync_result = self.writer.sync();
             (self.synced_at, self.has_unsynced_lines) = (time::mono(), false);
         }
     }

@@ -2,9 +2,9 @@
 //! permanently lost. The command runs on a stopped node (the survivor), and lets that node continue
 //! alone.
 //!
-//! The command first queries all reachable nodes. It does nothing if one of them is ahead of the
-//! survivor, or if a majority can still vote. If a peer's Raft log has diverged from the
-//! survivor's, recovery is allowed even with a majority, and the survivor's log wins.
+//! The command first queries all reachable nodes. It does nothing if one of them has a newer Raft
+//! log than the survivor, or if a majority can still vote. If a peer's Raft log has diverged from
+//! the survivor's, recovery is allowed even with a majority, and the survivor's log wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -127,6 +127,7 @@ enum PeerResponse {
     /// The peer is up, and its Raft log has diverged from this node's.
     Diverged {
         peer_only_buckets: Vec<String>,
+        /// A description of the latest change in the peer's log.
         last_change: String,
     },
     /// The peer is in a later generation, so another recovery has already happened.
@@ -144,7 +145,7 @@ enum PeerResponse {
 /// makes the node the only voter. If an earlier recovery was interrupted before its last step,
 /// completes that one instead, even without `accept_loss`.
 ///
-/// A failed call may already have given the node's Raft log a new journal ID.
+/// A failed call may still have changed the data directory: see `assign_new_journal_id`.
 pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
     let dir = offline::lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
@@ -158,13 +159,14 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
 
     let survivor = recover::read_survivor(&dir.subdir("control")).map_err(to_offline_error)?;
     let responses = probe_all(&dir, &identity, &survivor).await?;
-    let may_vote = !memory::read(&dir.subdir("journal"))
+    let this_node_may_vote = !memory::read(&dir.subdir("journal"))
         .map_err(to_offline_error)?
         .is_some_and(|metadata| metadata.has_lost_raft_state);
-    let lost_voters = match find_lost_voters(identity.node, may_vote, &survivor, &responses) {
-        Ok(lost_voters) => lost_voters,
-        Err(reason) => return Ok(RecoveryOutcome::Refused(reason)),
-    };
+    let lost_voters =
+        match find_lost_voters(identity.node, this_node_may_vote, &survivor, &responses) {
+            Ok(lost_voters) => lost_voters,
+            Err(reason) => return Ok(RecoveryOutcome::Refused(reason)),
+        };
 
     let plan = build_plan(
         &identity,
@@ -198,9 +200,10 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
     }))
 }
 
-/// Assigns a new journal ID to the Raft log, because journal positions restart after a recovery.
-/// Peers detect data loss by remembering the highest position for each ID. With the old ID, the
-/// restart would look like data loss, and the only voter would lose its vote.
+/// Assigns a new ID to the journal (write-ahead log) that stores the Raft log. Peers detect data
+/// loss by remembering the highest position for each journal ID, and a recovery resets the
+/// position. With the old ID, the reset would look like data loss, and the only voter would be
+/// barred from voting.
 fn assign_new_journal_id(dir: &DataDir) -> std::io::Result<()> {
     let (durability_file, _) = DurabilityFile::open(&dir.subdir("journal"))?;
     let new_journal_state = JournalState {
@@ -214,7 +217,7 @@ fn assign_new_journal_id(dir: &DataDir) -> std::io::Result<()> {
 /// continue alone.
 fn find_lost_voters(
     this_node: NodeId,
-    may_vote: bool,
+    this_node_may_vote: bool,
     survivor: &SurvivorState,
     responses: &BTreeMap<NodeId, PeerResponse>,
 ) -> Result<BTreeSet<NodeId>, Refusal> {
@@ -260,7 +263,7 @@ fn find_lost_voters(
         .any(|response| matches!(response, PeerResponse::Diverged { .. }));
     let can_vote = |node| {
         if node == this_node.0 {
-            may_vote
+            this_node_may_vote
         } else {
             matches!(response_of(node), Some(PeerResponse::Up(_)))
         }
@@ -496,7 +499,7 @@ async fn probe_all(
             .unwrap_or_default(),
     );
 
-    // A lane is one of the multiplexed channels to a peer.
+    // A lane is the connection to a peer for one class of traffic.
     let lanes = PeerLanes::new(Some(peers.clone()));
     let probes = other_members
         .keys()

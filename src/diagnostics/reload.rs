@@ -1,4 +1,5 @@
-//! Reloads the configuration, and records the reload in the timeline and the audit log.
+//! Reloads the configuration, and records the reload in the timeline (the history of the cluster's
+//! events) and in the audit log.
 
 use std::sync::Arc;
 

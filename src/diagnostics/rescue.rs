@@ -69,7 +69,7 @@ pub struct RescueOptions {
 pub struct Rescue(Arc<Inner>);
 
 struct Inner {
-    location: StoppedNodeDir,
+    node_dir: StoppedNodeDir,
     handover: RescueHandover,
     host_names: Vec<String>,
     name: String,
@@ -112,7 +112,7 @@ impl Rescue {
                 .as_ref()
                 .map_or(ClusterId(0), |identity| identity.cluster),
             sign_ins: SignIns::new(data_dir.join("identity"))?,
-            location: StoppedNodeDir {
+            node_dir: StoppedNodeDir {
                 data_dir,
                 reserve_bytes,
             },
@@ -127,7 +127,7 @@ impl Rescue {
     /// Starts writing the log to the node's log directory. If that fails, lines are written to
     /// standard error only.
     pub fn start_log_file(&self, logs: &Logs) {
-        let dir = self.0.location.log_dir();
+        let dir = self.0.node_dir.log_dir();
         let node = self.0.node.unwrap_or(NodeId(0));
 
         // Log to disk only if the directory exists, so that `start_writing` does not create it.
@@ -169,8 +169,8 @@ impl Rescue {
         let handover = self.0.handover.clone();
         let is_examining = self.examination().is_some_and(|view| view.running);
         let mut overview = self
-            .run_on_disk("looking at the node", move |location| {
-                Ok(location.overview(Some(&handover)))
+            .run_on_disk("looking at the node", move |node_dir| {
+                Ok(node_dir.overview(Some(&handover)))
             })
             .await?;
 
@@ -184,8 +184,8 @@ impl Rescue {
 
     /// Returns the matching crash reports on this machine, newest first.
     pub async fn crashes(&self, query: CrashQuery) -> Result<CrashesView, NodeError> {
-        self.run_on_disk("listing crash reports", move |location| {
-            location.crashes(&query)
+        self.run_on_disk("listing crash reports", move |node_dir| {
+            node_dir.crashes(&query)
         })
         .await
     }
@@ -194,8 +194,8 @@ impl Rescue {
         let not_found_error = || NodeError::not_found("crash report", id);
         let id = CrashId::parse(id).ok_or_else(not_found_error)?;
 
-        let report = self.run_on_disk("reading a crash report", move |location| {
-            let result = CrashReportDir::in_data_dir(&location.data_dir).read(&id);
+        let report = self.run_on_disk("reading a crash report", move |node_dir| {
+            let result = CrashReportDir::in_data_dir(&node_dir.data_dir).read(&id);
             result.map_err(NodeError::io("reading a crash report"))
         });
         report.await?.ok_or_else(not_found_error)
@@ -204,8 +204,8 @@ impl Rescue {
     /// Returns a page of this node's log. Fails if the log is unreadable or the search is invalid.
     pub async fn log_page(&self, query: LogQuery) -> Result<LogPage, NodeError> {
         let name = self.0.name.clone();
-        self.run_on_disk("looking through the log", move |location| {
-            location.log_page(&query, &name)
+        self.run_on_disk("looking through the log", move |node_dir| {
+            node_dir.log_page(&query, &name)
         })
         .await
     }
@@ -213,7 +213,7 @@ impl Rescue {
     /// Starts an examination (a read-only integrity check) of all stored data, unless one is
     /// already running.
     pub fn start_examination(&self) {
-        self.examiner().start(&self.0.location.data_dir);
+        self.examiner().start(&self.0.node_dir.data_dir);
     }
 
     /// Returns the progress of the latest examination, or `None` if none was started.
@@ -226,10 +226,10 @@ impl Rescue {
     /// worker could not open it.
     pub async fn restart_worker(&self) -> Result<(), NodeError> {
         let was_examining = self.examiner().stop();
-        let lock_check = self.run_on_disk("looking who has the directory", move |location| {
+        let lock_check = self.run_on_disk("looking who has the directory", move |node_dir| {
             Ok(!was_examining
                 && matches!(
-                    data_dir::lock(&location.data_dir),
+                    data_dir::lock(&node_dir.data_dir),
                     Err(DataDirError::InUse { .. })
                 ))
         });
@@ -250,8 +250,8 @@ impl Rescue {
     /// release starts. Fails with [`NodeError::Unprocessable`] if a rollback is no longer possible.
     pub async fn roll_back_release(&self) -> Result<(), NodeError> {
         let previous_release = self
-            .run_on_disk("choosing the previous release", |location| {
-                location.roll_back_release()
+            .run_on_disk("choosing the previous release", |node_dir| {
+                node_dir.roll_back_release()
             })
             .await?;
         tracing::warn!(
@@ -277,8 +277,8 @@ impl Rescue {
     /// or finds that the disk is not full.
     async fn wait_for_free_space(&self) {
         let target_result = self
-            .run_on_disk("looking for room", |location| {
-                Ok(location.free_bytes_target())
+            .run_on_disk("looking for room", |node_dir| {
+                Ok(node_dir.free_bytes_target())
             })
             .await;
         let Ok(Some(target_bytes)) = target_result else {
@@ -290,8 +290,8 @@ impl Rescue {
         loop {
             interval.tick().await;
             let has_space = self
-                .run_on_disk("looking for room", move |location| {
-                    Ok(location.has_free_bytes(target_bytes))
+                .run_on_disk("looking for room", move |node_dir| {
+                    Ok(node_dir.has_free_bytes(target_bytes))
                 })
                 .await
                 .unwrap_or(false);
@@ -320,12 +320,12 @@ impl Rescue {
         let permit = Arc::clone(&self.0.disk_permits)
             .try_acquire_owned()
             .map_err(|_full| NodeError::Busy)?;
-        let location = self.0.location.clone();
+        let node_dir = self.0.node_dir.clone();
         let work = worker::run_blocking(operation_name, move || {
             // The thread holds the permit, so an operation that has timed out still counts towards
             // `DISK_OPERATIONS_MAX`.
             let _permit = permit;
-            work(&location)
+            work(&node_dir)
         });
 
         let on_timeout = |_elapsed| {

@@ -38,7 +38,7 @@ const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 pub struct SecretScanner {
     patterns: Option<AhoCorasick>,
     /// The name of the secret for each pattern in `patterns`.
-    names: Vec<String>,
+    secret_names: Vec<String>,
 }
 
 impl SecretScanner {
@@ -160,12 +160,12 @@ impl SecretScanner {
         passwords: impl IntoIterator<Item = (&'static str, &'p str)>,
     ) -> Self {
         let mut patterns = Vec::new();
-        let mut names = Vec::new();
+        let mut secret_names = Vec::new();
         for (name, secret) in binary_keys {
             for chunk in secret.as_chunks::<KEY_CHUNK_BYTES>().0 {
                 for encoding in encodings_of(chunk) {
                     patterns.push(encoding);
-                    names.push(name.clone());
+                    secret_names.push(name.clone());
                 }
             }
         }
@@ -182,18 +182,20 @@ impl SecretScanner {
                     .to_string()
                     .into_bytes(),
             );
-            names.resize(patterns.len(), name.to_owned());
+            secret_names.resize(patterns.len(), name.to_owned());
         }
         Self {
             patterns: AhoCorasick::new(patterns).ok(),
-            names,
+            secret_names,
         }
     }
 
     /// The name of the first secret that `bytes` contain.
     pub fn find(&self, bytes: &[u8]) -> Option<String> {
         let first_match = self.patterns.as_ref()?.find(bytes)?;
-        self.names.get(first_match.pattern().as_usize()).cloned()
+        self.secret_names
+            .get(first_match.pattern().as_usize())
+            .cloned()
     }
 }
 
@@ -223,7 +225,7 @@ fn mask_with_prefix(text: &str, prefix: &str) -> String {
         );
 
         // A prefix in the middle of a word may belong to a name (`rf_` in `perf_…`) or to a real
-        // token (`Bearer%20rf_…`). Treat it as part of a name if no capital letter follows.
+        // token (`Bearer%20rf_…`). Treat the word as a name if its rest has no capital letter.
         let is_name = masked.ends_with(is_token_char) && !token_chars.contains(char::is_uppercase);
         let is_token = token_chars.len() >= TOKEN_CHARS_MIN && !is_name;
         masked.push_str(if is_token { "[masked token]" } else { prefix });

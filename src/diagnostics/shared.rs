@@ -1,6 +1,6 @@
-//! Describes each component (`Piece`) of the cluster's state for operators, such as the users or
-//! the stored values. A description covers the component's purpose, size and consistency mechanism,
-//! and what stops working while it is unavailable.
+//! Describes the cluster's state for operators. The state consists of components, such as the users
+//! or the stored values, which the code calls pieces. Each description gives the component's
+//! purpose, size and consistency mechanism, and what stops working while it is unavailable.
 
 mod pieces;
 mod sizes;

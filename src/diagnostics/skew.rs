@@ -12,8 +12,8 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_store::partition::open::DiskStore;
 
-/// A bucket is skewed if one partition has at least this share of its keys. An even spread gives
-/// each partition 0.4 %.
+/// A bucket is skewed if one partition holds at least this percentage of the bucket's keys. An even
+/// spread gives each partition 0.4 %.
 const SKEWED_PERCENT: u64 = 10;
 /// A partition with fewer keys than this never counts as skewed, because it is too small to
 /// overload a machine.

@@ -84,11 +84,11 @@ pub struct ControlView {
     pub contact_age_ms: Option<u64>,
 }
 
-/// A summary of the layout, which assigns each partition to its owners (the nodes that store it).
+/// A summary of the ring, which assigns each partition to its owners (the nodes that store it).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RingCounts {
     pub version: u64,
-    /// The nodes to which the layout assigns data.
+    /// The nodes to which the ring assigns data.
     pub nodes: Vec<u64>,
     /// The number of partitions whose owners are changing.
     #[serde(rename = "moving")]
@@ -284,14 +284,14 @@ impl StatusReporter {
         let mut gauges = self.node_gauges(&status);
 
         let state = self.control.state();
-        let members = || {
+        let member_ids = || {
             state
                 .members
                 .keys()
                 .copied()
                 .filter(|node| state.member(*node).is_some())
         };
-        let up_count = members()
+        let up_count = member_ids()
             .filter(|node| *node == self.cluster.identity.node || self.cluster.is_up(*node))
             .count();
 
@@ -299,7 +299,7 @@ impl StatusReporter {
             gauge(
                 "ringfort_members",
                 "Machines of the cluster.",
-                members().count() as u64,
+                member_ids().count() as u64,
             ),
             gauge(
                 "ringfort_members_up",

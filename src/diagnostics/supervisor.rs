@@ -141,8 +141,10 @@ struct Supervisor<'a> {
     /// The supervisor's log. Its lines are passed to the worker, which writes them to disk.
     logs: &'a Logs,
     signals: Signals,
+    /// A file that exists while the node runs. Finding it at startup reveals an unreported crash.
     run_marker: RunMarker,
     crash_senders: Vec<Child>,
+    /// Counts the consecutive workers that exited soon after their start.
     early_exits: EarlyExitCounter,
     /// The last unclean exit of a worker.
     last_exit: Option<UncleanExit>,
@@ -252,7 +254,8 @@ impl Supervisor<'_> {
         // the same cause, store no new report. Storage for reports is limited, so repeats would
         // displace the reports of the first failures.
         let repeated_exit = self.last_exit.take().filter(|last_exit| {
-            self.early_exits.count() > EXITS_BEFORE_RESCUE && last_exit.has_same_cause(&report)
+            self.early_exits.count() > EXITS_BEFORE_RESCUE
+                && last_exit.is_reported_with_same_cause(&report)
         });
         let mut last_exit = match repeated_exit {
             Some(last_exit) => last_exit.record_repeat(&report),

@@ -25,28 +25,29 @@ impl Mailer {
     /// Returns the recipient of bundles, or `None` if the settings provide no way to send one.
     pub fn bundle_destination(&self) -> Option<Destination> {
         let settings = self.configuration.current();
-        if let Some(vendor) = &settings.support.upload_server {
+        if let Some(upload_server) = &settings.support.upload_server {
             return Some(Destination {
-                to: redact::without_credentials(&vendor.url),
+                to: redact::without_credentials(&upload_server.url),
                 is_vendor: true,
             });
         }
 
-        let to = settings
+        let recipients = settings
             .mail
             .as_ref()?
             .for_bundles(&settings.support)?
             .to
             .join(", ");
         Some(Destination {
-            to,
+            to: recipients,
             is_vendor: !settings.support.mail_recipients.is_empty(),
         })
     }
 
     /// Uploads a bundle to the URL in the setting `support_url`, or mails it if that is not set.
-    /// `part_number` selects one mail of a bundle that is split over several, and is an error for
-    /// an upload.
+    ///
+    /// A bundle may be split over several mails, and `part_number` selects one of them. An upload
+    /// has no parts, so it fails if `part_number` is given.
     pub async fn send_bundle(
         &self,
         caller: &Caller,
@@ -55,7 +56,7 @@ impl Mailer {
     ) -> Result<(), NodeError> {
         self.control.state().check_not_restored_copy()?;
         let bundle = self.bundles.get(bundle_id)?;
-        let Some(vendor) = self.configuration.current().support.upload_server.clone() else {
+        let Some(upload_server) = self.configuration.current().support.upload_server.clone() else {
             return self.mail_bundle(caller, bundle_id, part_number).await;
         };
         if part_number.is_some() {
@@ -64,9 +65,9 @@ impl Mailer {
             ));
         }
 
-        let destination = mark_private(&redact::without_credentials(&vendor.url));
+        let destination = mark_private(&redact::without_credentials(&upload_server.url));
         let upload = move || {
-            vendor
+            upload_server
                 .upload(&bundle.file_name(), &bundle.bytes)
                 .map_err(|error| NodeError::Unprocessable(error.to_string()))
         };

@@ -237,7 +237,8 @@ impl MergedTimeline {
 pub struct Timeline {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) disk: Arc<DataDisk>,
-    /// Replicates the timeline to other nodes, and stores copies of their timelines.
+    /// The black box replicates this node's timeline to other nodes, and stores copies of their
+    /// timelines.
     black_box: Arc<BlackBox>,
     /// Queues entries for the disk.
     queue_sender: mpsc::Sender<LogRecord>,
@@ -356,8 +357,8 @@ impl Timeline {
         self.black_box.blackbox_dir().join(TIMELINE_DIR)
     }
 
-    /// Handles a timeline request. Returns the newest entries of this node's timeline. If
-    /// `source_node` is set, reads the local copy of that node's timeline instead.
+    /// Handles a timeline request: returns the newest page of this node's entries in the given
+    /// period. If `source_node` is set, reads the local copy of that node's timeline instead.
     pub async fn timeline_response(
         &self,
         source_node: Option<NodeId>,
@@ -369,7 +370,7 @@ impl Timeline {
             |node| self.black_box.copy_dir(node, TIMELINE_DIR),
         );
         let is_open_ended = until_ms >= Filter::default().until_ms;
-        let until_stamp_for = move |copy_last_stamp| {
+        let search_end_stamp = move |copy_last_stamp| {
             if is_open_ended {
                 logs::open_ended_search_limit(since_ms, copy_last_stamp)
             } else {
@@ -387,7 +388,7 @@ impl Timeline {
             };
 
             let since = Stamp::start_of_ms(since_ms).0;
-            let until = until_stamp_for(copy_last_stamp);
+            let until = search_end_stamp(copy_last_stamp);
             let query = PageQuery {
                 since,
                 until,
@@ -407,7 +408,7 @@ impl Timeline {
         };
 
         let recent_lines = if source_node.is_none() {
-            self.encode_recent_events(since_ms, Stamp(until_stamp_for(None)).ms())
+            self.encode_recent_events(since_ms, Stamp(search_end_stamp(None)).ms())
         } else {
             Vec::new()
         };

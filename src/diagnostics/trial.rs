@@ -304,8 +304,9 @@ impl SettingsTester {
             }
             "mail" => self.test_mail(settings).await,
             "support" => test_support(settings).await,
-            // If the hub is reached by mail, a successful test proves that the SMTP login works. So
-            // clear the outbox's failures, to resume paused mail.
+            // The hub is the vendor's monitoring server. If it is reached by mail, a successful
+            // test proves that the SMTP login works. Clear the outbox's failures then, so that
+            // paused mail is sent again.
             "hub" if settings.hub.mail_to.is_some() => test_hub(settings)
                 .await
                 .inspect(|_| self.outbox.clear_failures()),

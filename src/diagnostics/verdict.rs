@@ -27,8 +27,9 @@ use ringfort_runtime::control::Control;
 mod tests;
 
 const MINUTE_S: u64 = 60;
-/// The health is `Failing` if this many requests failed in the latest sampling interval, and they
-/// are at least 10 % of its requests. No cause needs to be known.
+/// The health is `Failing` if at least this many requests failed in the latest sampling interval,
+/// and they are at least 10 % of that interval's requests. This applies even if no cause of the
+/// failures has been found.
 const SUDDEN_FAILURES_MIN: f64 = 10.0;
 /// The health is at least `Notice` if this many requests failed in the last minute. The failures
 /// must also reach [`NOTABLE_FAILURE_RATIO_MIN`], and must still be occurring.
@@ -96,6 +97,7 @@ struct Assessment {
     state: ClusterHealth,
     /// One sentence on whether requests succeed.
     requests_summary: String,
+    /// Whether some requests fail, are refused or are slow.
     has_failures: bool,
     /// A sentence on what else is wrong or has changed.
     remark: Option<&'static str>,
@@ -411,9 +413,9 @@ fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessmen
         ),
     };
 
-    // The app's calls to external servers or buckets count as background work only if their failure
-    // or slowdown has affected other components. Otherwise they may come from a request handler
-    // that catches their errors.
+    // A failure or slowdown of the app's calls to external servers or buckets is reported as one of
+    // background work only if it has affected other components. Otherwise the calls may come from a
+    // request handler that catches their errors.
     let is_background_work = worst_change.is_some_and(|change| {
         !(change.series.kind == SeriesKind::Server || change.series.is_sent_by_app())
             || !change.effects.is_empty()

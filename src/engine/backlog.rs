@@ -25,7 +25,8 @@ pub(crate) struct TurnOrigin {
     pub(crate) call_id: u64,
 }
 
-/// The deferred turns, by sender. All times come from the monotonic clock.
+/// The deferred turns of the paused senders. Instants such as `now` are readings of the monotonic
+/// clock, passed as `Duration`s.
 pub(crate) struct Backlog<T> {
     paused_senders: BTreeMap<u64, PausedSender<T>>,
     /// The CPU time that each sender has used in the current round of the event loop.

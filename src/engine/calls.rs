@@ -50,13 +50,14 @@ pub(crate) struct Call {
     pub(crate) id: u64,
     /// Identifies the device that made the call, if any.
     pub(crate) sender_id: Option<u64>,
+    /// When the call times out, as a reading of the monotonic clock.
     deadline: Duration,
     cpu_time: Cell<Duration>,
     log_message_count: Cell<u32>,
     /// The last error that the call passed to `console.error`.
     logged_error: RefCell<Option<Exception>>,
-    /// Set if the call was cancelled, or if it or another call of the same device exceeded the CPU
-    /// or memory limit. None of the call's code may run again.
+    /// Whether the call's code must never run again. A call is stopped if it is cancelled or
+    /// exceeds the CPU or memory limit. Exceeding a limit also stops the same device's other calls.
     is_stopped: Cell<bool>,
 }
 
@@ -78,8 +79,9 @@ pub(crate) struct Calls {
     pub(crate) heap_overflowed: Rc<Cell<bool>>,
     open_calls: BTreeMap<u64, Rc<Call>>,
     pending_requests: BTreeMap<u64, PendingRequest>,
-    /// When the last stall happened. A stall is a slow or unavailable reply to a nested request, or
-    /// a long wait behind other devices' calls.
+    /// When the last stall happened. A stall is a delay that is not the app's fault: a nested
+    /// request got a slow reply or status 503 or 504, or a turn waited long behind other devices'
+    /// calls.
     last_stall_at: Option<Duration>,
     /// The process has exceeded a limit, and starts no more calls.
     is_draining: bool,
@@ -92,7 +94,7 @@ pub(crate) struct Calls {
     turn_start_cpu: Duration,
     /// Whether the current turn passes a transient error (status 429, 503, 504 or 507) to the app,
     /// as the reply to a nested request.
-    is_delivering_error: bool,
+    is_delivering_transient_error: bool,
     /// The thread's CPU time when the watchdog was last armed.
     watchdog_armed_cpu: Option<Duration>,
     /// The limit that the current turn has exceeded, if any. The error's stack trace shows where.
@@ -215,7 +217,7 @@ impl Calls {
         self.current_call
             .cpu_time
             .update(|cpu| cpu + (self.turn_start_cpu - start_cpu));
-        self.is_delivering_error = false;
+        self.is_delivering_transient_error = false;
 
         self.check_limits();
         if let Some((cause, thrown)) = self.limit_violation.take() {
@@ -314,7 +316,7 @@ impl Calls {
     /// assumed if the current turn delivers a transient error to a different call, because the two
     /// calls then probably await the same promise.
     fn report_if_caused_by_other_call(&mut self, call_id: u64) {
-        if self.is_delivering_error && call_id != self.current_call.id {
+        if self.is_delivering_transient_error && call_id != self.current_call.id {
             self.output.send(&ToNode::SharedFailure {
                 call: call_id,
                 origin_call: self.current_call.id,
@@ -430,7 +432,7 @@ impl Calls {
     pub(crate) fn take_request(&mut self, request_id: u64, status: u16) -> Option<Rc<Call>> {
         let PendingRequest { call, sent_at, .. } = self.pending_requests.remove(&request_id)?;
         let now = now();
-        self.is_delivering_error = matches!(status, 429 | 503 | 504 | 507);
+        self.is_delivering_transient_error = matches!(status, 429 | 503 | 504 | 507);
         if matches!(status, 503 | 504) || now - sent_at >= STALL_THRESHOLD {
             self.last_stall_at = Some(now);
         }

@@ -60,8 +60,9 @@ const REJECTION_HOOK_NAME: &str = "__ringfortRejection";
 /// early without delaying other calls.
 const IDLE_THRESHOLD: Duration = Duration::from_millis(1);
 
-/// A turn is one uninterrupted run of JavaScript. A device that has used too much CPU is paused,
-/// and its turns are deferred so that other devices' calls can run first.
+/// A turn (one uninterrupted run of JavaScript) that waits because its sender is paused. The sender
+/// is the client device that made the call. It is paused after using too much CPU, so that other
+/// devices' calls can run first.
 enum DeferredTurn {
     /// An encoded message from the node.
     Frame(Vec<u8>),
@@ -162,7 +163,7 @@ impl<'js> EventLoop<'js> {
 
             let mut rest = input.as_slice();
             while let Some(message) = wire::read_frame(&mut rest, usize::MAX)? {
-                if !self.defer(self.origin_of(&message), || to_deferred_turn(&message)) {
+                if !self.try_defer(self.origin_of(&message), || to_deferred_turn(&message)) {
                     self.handle_message(message);
                 }
             }
@@ -175,7 +176,7 @@ impl<'js> EventLoop<'js> {
                     self.backlog.borrow().has_deferred_turns(sender)
                 });
             for (timer_id, call) in due_timers {
-                if !self.defer(origin_of(&call), || {
+                if !self.try_defer(origin_of(&call), || {
                     DeferredTurn::Timer(timer_id, Rc::clone(&call))
                 }) {
                     self.fire_timer(timer_id, call);
@@ -186,16 +187,16 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    /// Returns how long to wait for a message from the node, and whether the backlog is
-    /// uncontended, meaning that a deferred turn could run early without delaying another device.
+    /// Returns how long to wait for a message from the node, and `is_uncontended`. That flag is
+    /// true if a deferred turn could run early without delaying another device.
     fn next_wait(&self) -> (Option<Duration>, bool) {
         let (calls, backlog) = (self.calls.borrow(), self.backlog.borrow());
         let Some(runnable_at) = backlog.next_runnable_at() else {
             return (calls.time_to_next_deadline(), false);
         };
 
-        // A call that awaits a reply from Ringfort will soon need the CPU, unless its device has
-        // deferred turns itself.
+        // A call that awaits a reply from the node will soon need the CPU, so it contends with the
+        // deferred turns. It does not count if its own sender has deferred turns.
         let is_uncontended = calls
             .senders_awaiting_ringfort()
             .all(|sender| backlog.has_deferred_turns(sender));
@@ -236,7 +237,7 @@ impl<'js> EventLoop<'js> {
 
     /// Moves the turn to the backlog if its sender (the calling device) is paused. Returns false if
     /// the turn may run now.
-    fn defer(
+    fn try_defer(
         &self,
         origin: Option<TurnOrigin>,
         create_turn: impl FnOnce() -> DeferredTurn,
@@ -411,8 +412,8 @@ impl<'js> EventLoop<'js> {
         }
 
         let cpu_time = self.calls.borrow_mut().end_turn();
-        // Charge the turn to the calling device, which is paused if it has used too much CPU. Skip
-        // a stopped call: once a call exceeds a limit, the device's other calls are refused anyway.
+        // Charge the CPU time to the sender, which may pause it. A call that was stopped is not
+        // charged: once a call exceeds a limit, its sender's other calls are refused anyway.
         if let Some(sender_id) = call.sender_id
             && !call.is_stopped()
         {

@@ -17,10 +17,11 @@ use rquickjs::{Ctx, Object, TypedArray, qjs};
 
 use crate::wire::HEAP_BYTES_MAX;
 
-/// Extra memory above the limit, so that the app call that exceeded the limit can be interrupted,
-/// and the other calls can finish.
+/// Extra memory above `HEAP_BYTES_MAX`. It allows the app call that exceeded the limit to be
+/// interrupted, and the other calls to finish.
 const HEADROOM_BYTES: usize = 32 << 20;
-/// Near the limit, the heap grows by at least this much between two garbage collections.
+/// The minimum growth of the heap between two requests for a garbage collection. It matters only
+/// near the heap limit.
 const GC_GROWTH_BYTES_MIN: usize = 2 << 20;
 
 pub(crate) struct Heap {

@@ -19,6 +19,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(crate) struct OutputBuffer(Vec<u8>);
 
 impl OutputBuffer {
+    /// Buffers a message, and flushes the buffer once it holds `BUFFER_BYTES`.
     pub(crate) fn send(&mut self, message: &ToNode<'_>) {
         wire::write_frame(&mut self.0, message);
         if self.0.len() >= BUFFER_BYTES {

@@ -92,8 +92,9 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
         _ => None,
     };
 
-    // Upstream errors are Ringfort's transient errors and `method_failed`. That code means that
-    // another method of the app threw, and its process has already reported the failure.
+    // An upstream error is not the current call's fault. It is either a transient error of
+    // Ringfort's API, or has the code `method_failed`. That code means that another method of the
+    // app threw, and that method's process has already reported the failure.
     let is_upstream_error = |status: &u16| {
         [429, 503, 504, 507].contains(status)
             || to_limited_string(get_property(value, "code")) == "method_failed"
@@ -178,22 +179,26 @@ fn truncate_with_ellipsis(text: &str) -> String {
 fn causes_of<'js>(error: &Value<'js>) -> Vec<Value<'js>> {
     const CAUSES_MAX: usize = 4;
 
-    let mut chain = vec![error.clone()];
+    let mut error_and_causes = vec![error.clone()];
     for position in 0..CAUSES_MAX {
-        let Some(error) = chain.get(position).cloned() else {
+        let Some(error) = error_and_causes.get(position).cloned() else {
             break;
         };
-        chain.extend(get_property(&error, "cause"));
+        error_and_causes.extend(get_property(&error, "cause"));
 
         if let Some(errors) = get_property(&error, "errors")
             && error.is_error()
         {
-            chain.extend(
+            error_and_causes.extend(
                 (0..CAUSES_MAX).filter_map(|index| get_property(&errors, &index.to_string())),
             );
         }
     }
-    chain.into_iter().skip(1).take(CAUSES_MAX).collect()
+    error_and_causes
+        .into_iter()
+        .skip(1)
+        .take(CAUSES_MAX)
+        .collect()
 }
 
 /// Reads a property of an object. If its getter throws, this discards the exception and returns

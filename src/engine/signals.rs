@@ -105,13 +105,16 @@ fn send_snapshot(snapshot: &Snapshot) {
     }
 }
 
-/// Writes to the node, and returns whether that succeeded. The socket is blocking and all signals
-/// are masked, so this writes everything or nothing.
+/// Writes to the socket that leads to the node, which is this process's standard input. Returns
+/// whether that succeeded. The socket is blocking and all signals are masked, so this writes
+/// everything or nothing.
 fn write_to_node(source: *const c_void, length: usize) -> bool {
     // SAFETY: only the kernel reads `source`, and it refuses an unreadable address.
     unsafe { libc::write(libc::STDIN_FILENO, source, length) > 0 }
 }
 
+/// Returns the program counter, the stack pointer, the frame pointer and the link register. x86-64
+/// has no link register, so the last value is 0.
 #[cfg(target_arch = "x86_64")]
 fn registers(context: &libc::mcontext_t) -> [u64; 4] {
     let read_register = |index: c_int| {

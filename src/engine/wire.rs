@@ -1,6 +1,7 @@
 //! The messages between a node and its engine, and the limits that both enforce. The engine is the
 //! child process that runs the app's JavaScript. Both run the same binary, so the format has no
-//! version. In all messages, the fields `call` and `request` are ids.
+//! version. A *call* is one invocation of the app's code. In all messages, the field `call` is the
+//! id of a call, and `request` is the id of a request that the app sends during a call.
 //!
 //! ```text
 //! frame = length u32, little-endian · the message in postcard

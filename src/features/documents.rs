@@ -178,7 +178,8 @@ impl DocumentService {
         check_read_access(caller, name)?;
 
         let mut documents = self.documents_refreshed_for(name).await;
-        // If the requested moment is in the past, seal it first, so that the response is final.
+        // If `at_ms` is in the past, first seal the history up to it, so that the response is
+        // final.
         if let Some(at_ms) = at_ms
             && documents.has_documents()
             && at_ms > documents.sealed_until_ms
@@ -188,12 +189,12 @@ impl DocumentService {
             documents = self.documents();
         }
 
-        let moment_ms = match at_ms {
+        let query_ms = match at_ms {
             Some(at_ms) => at_ms,
             None => self.synchronized_now_ms(&documents).await,
         };
         let document = documents.all.get(name);
-        let version = document.and_then(|document| document.version_in_force(moment_ms));
+        let version = document.and_then(|document| document.version_in_force(query_ms));
 
         let is_staged =
             |version: &Version| at_ms.is_some() && version.from_ms > self.now_ms(&documents);
@@ -208,9 +209,9 @@ impl DocumentService {
         Ok(EffectiveVersion {
             version: version.filter(|version| version.content.is_some()).cloned(),
             next_version: document
-                .and_then(|document| document.next_in_force(moment_ms))
+                .and_then(|document| document.next_in_force(query_ms))
                 .map(|next| (next.number, next.from_ms)),
-            is_final: moment_ms <= documents.sealed_until_ms,
+            is_final: query_ms <= documents.sealed_until_ms,
         })
     }
 

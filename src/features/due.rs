@@ -46,7 +46,7 @@ pub struct DueRowIndex {
     is_valid_row: RowFilter,
 }
 
-/// Given a row's key and value, returns whether the handler can process the row. Other rows are
+/// Given a row's key and value, returns whether the row is valid for the handler. Invalid rows are
 /// skipped, because the handler could not update their `due` field and they would stay due forever.
 pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 

@@ -152,6 +152,7 @@ impl Indexes {
         Ok(PutIndexOutcome { is_new, warnings })
     }
 
+    /// Returns the values of the bucket's first `TEST_SAMPLE_KEYS` keys.
     async fn sample_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
         let page = self
             .kv

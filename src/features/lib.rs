@@ -4,6 +4,7 @@
 
 pub mod app_jobs;
 pub mod cache;
+// Configuration documents, whose versions take effect at scheduled times.
 pub mod documents;
 // Finds the stored rows whose due time has passed.
 pub mod due;
@@ -16,9 +17,11 @@ pub mod presence;
 pub mod queues;
 // The lock service. A register is a bucket of locks.
 pub mod register;
+// Delivers the changes of buckets to external systems.
 pub mod sinks;
 // Replication to a second site, which is another cluster.
 pub mod site;
+// Scheduled imports of files into buckets.
 pub mod sources;
 pub mod task_action;
 pub mod task_view;

@@ -85,6 +85,7 @@ pub struct Queues {
     kv: Keys,
     watches: Arc<Watches>,
     indexes: Arc<Indexes>,
+    /// Finds the rows that have an expired timer, such as a lease timeout.
     due_row_index: DueRowIndex,
     queues_by_id: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
     /// The latest cluster-wide job counts of each queue.
@@ -96,7 +97,7 @@ pub struct Queues {
     /// promptly.
     queues_with_dead_handler: Mutex<BTreeSet<String>>,
     /// The client devices that have exceeded their write quota. Their waiting jobs are deferred.
-    indebted_devices: charges::Debtors,
+    over_quota_devices: charges::Debtors,
     enqueued_job_count: AtomicU64,
     leased_job_count: AtomicU64,
     failed_attempt_count: AtomicU64,
@@ -109,7 +110,9 @@ pub struct Queues {
 pub struct Queue {
     name: String,
     id: BucketId,
+    /// The state with which this node finds ready rows to offer to workers.
     offer_state: tokio::sync::Mutex<offers::OfferState>,
+    /// The nodes that replicate the queue.
     owners: Mutex<Arc<offers::Owners>>,
     /// Only one waiting take at a time polls the replicas. That take holds this lock, and the other
     /// takes wait for the lock.
@@ -190,7 +193,7 @@ impl Queues {
             latest_counts: Mutex::default(),
             blocked_groups: Mutex::default(),
             queues_with_dead_handler: Mutex::default(),
-            indebted_devices: charges::Debtors::default(),
+            over_quota_devices: charges::Debtors::default(),
             enqueued_job_count: AtomicU64::new(0),
             leased_job_count: AtomicU64::new(0),
             failed_attempt_count: AtomicU64::new(0),
@@ -362,7 +365,7 @@ impl Queues {
             ..options.build_job(content_type, body)?
         };
 
-        self.disk.check_space()?;
+        self.disk.check_accepts_writes()?;
         if let Some(ttl_ms) = job.ttl_ms
             && job.enqueued_ms.is_none()
             && !self.cluster.wait_for_time().await?.can_measure_ttl(ttl_ms)
@@ -639,7 +642,7 @@ impl Worker for Queues {
             .iter()
             .map(|queue| self.due_row_index.finder_for(queue.id))
             .collect();
-        let searches = due_row_finders
+        let due_row_searches = due_row_finders
             .iter()
             .map(|finder| finder.run(|key| Arc::clone(self).advance_row(key.clone())));
         let are_queues_unchanged = || {
@@ -650,7 +653,7 @@ impl Worker for Queues {
         };
         tokio::select! {
             () = async { while are_queues_unchanged() && control_changes.changed().await.is_ok() {} } => {}
-            _ = join_all(searches) => {}
+            _ = join_all(due_row_searches) => {}
             () = Box::pin(self.count_periodically(&queues)) => {}
         }
         Wake::Now

@@ -92,8 +92,8 @@ pub struct SinkService {
     last_seen_members_up: Mutex<Vec<NodeId>>,
     /// Whether the backlog has been loaded from the disk.
     is_backlog_loaded: AtomicBool,
-    /// When the last save of the delivery progress began. The lock also serializes saves, because
-    /// concurrent saves would store conflicting versions of the progress.
+    /// Serializes the saves of the delivery progress, because concurrent saves would store
+    /// conflicting versions. The value is the time at which the last save began.
     save_lock: tokio::sync::Mutex<MonotonicTime>,
     /// Held while entries are leased to a pull consumer, so that two consumers get different
     /// entries.
@@ -325,8 +325,8 @@ impl SinkService {
     }
 
     /// Checks that the sink has delivered every change of this feed. Also fails if the nodes
-    /// disagree on which members are up. They may then disagree on who delivers a partition, so
-    /// their counts could miss changes.
+    /// disagree on which members are up, because they may then disagree on which node delivers a
+    /// partition, and leave its changes uncounted.
     async fn check_delivered(
         &self,
         sink_name: &str,

@@ -91,10 +91,14 @@ impl SiteService {
             .site_link()
             .filter(|link| link.terms.direction.sends());
         let unsent_keys_of = |bucket_name: &String| {
-            let bucket = view.state.buckets.get(bucket_name).filter(|it| {
-                view.assignment(partition)
-                    .is_owner(local_node_id, it.replication)
-            })?;
+            let bucket = view
+                .state
+                .buckets
+                .get(bucket_name)
+                .filter(|linked_bucket| {
+                    view.assignment(partition)
+                        .is_owner(local_node_id, linked_bucket.replication)
+                })?;
             Some((
                 bucket.id,
                 self.sinks.keys_unsent_to_site(bucket_name, partition),

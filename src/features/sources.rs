@@ -44,9 +44,9 @@ pub struct Sources {
     finished_attempts: AtomicU64,
     /// The number of rows that those attempts wrote or removed.
     rows_changed: AtomicU64,
-    /// For each source whose last attempt on this node failed, by name: that attempt's scheduled
-    /// time and its redacted error. The error in the replicated run history is no substitute,
-    /// because it may quote the file.
+    /// The scheduled time and redacted error of each source's last attempt on this node, if it
+    /// failed. Keyed by source name. The replicated run history also has the error, but that text
+    /// may quote the imported file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 
@@ -99,8 +99,8 @@ impl Sources {
             == Applied::Created)
     }
 
-    /// Fails if the source's encoding is unknown, or if it has a new file location that this
-    /// machine may not access.
+    /// Fails if the source's encoding is unknown, or if its file location is new or changed and
+    /// this machine may not access it.
     pub fn check_runnable(&self, name: &str, definition: &Definition) -> Result<(), NodeError> {
         if let Some(unknown_encoding) = definition
             .encoding

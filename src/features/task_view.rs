@@ -135,6 +135,8 @@ impl RunView {
         }
     }
 
+    /// Builds the view of an entry in the run history (the ledger). `node_name` fills `by` if the
+    /// entry records no attempt.
     pub(crate) fn from_ledger_row(row: &LedgerRow, node_name: Option<String>) -> Self {
         let base_view = Self::new(row.ticks.first_ms, row.is_manual, row.last_attempt.as_ref());
         Self {
@@ -145,7 +147,7 @@ impl RunView {
             took_ms: row
                 .last_attempt
                 .as_ref()
-                .map(|it| row.result.at_ms.saturating_sub(it.began_ms)),
+                .map(|attempt| row.result.at_ms.saturating_sub(attempt.began_ms)),
             outcome: Some(RunOutcome::from_name(row.result.outcome.name())),
             note: row.result.note_and_output().0.to_owned(),
             ..base_view
@@ -189,6 +191,8 @@ impl RunView {
 }
 
 impl TaskView {
+    /// Builds a task's view. The query string of the URL that the task calls may hold a secret, so
+    /// it is shown only if `may_operate` is set.
     pub fn new(name: &str, task: &Task, now_ms: u64, may_operate: bool) -> Self {
         let Task {
             definition,

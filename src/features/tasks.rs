@@ -155,11 +155,11 @@ impl TaskService {
         Ok(self.submit(caller, command).await? == Applied::Created)
     }
 
-    /// Restores a task from a backup. Its fencing tokens continue above any that the original
-    /// cluster may have issued since the backup.
+    /// Restores a task from a backup. Its next fencing token is set higher than any token that the
+    /// original cluster may have issued since the backup.
     ///
-    /// If the task already exists, only raises its fencing tokens. For example, the command
-    /// `ringfort alone` may have created the task before the restore.
+    /// If the task already exists, keeps its definition and only raises its next fencing token. The
+    /// task may exist because `ringfort alone`, for example, created it before the restore.
     pub async fn restore(
         &self,
         caller: &Caller,

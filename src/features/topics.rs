@@ -47,22 +47,22 @@ impl Topics {
         let mut key_generator = self.key_generator.lock().await;
         let (key, key_time_ms) = key_generator.next(self.cluster.earliest_time_ms(), random_u64());
 
-        // The stored time must be later than the key's timestamp, but by at most
-        // `STEP_BACK_MS_MAX`. If the clock is set back further than that, the keys follow the
-        // clock, and so must the stored time.
-        let covers_key = move |stored_time_ms: u64| {
+        // The stored time must be later than the key's timestamp, by at most `STEP_BACK_MS_MAX`.
+        // The upper limit makes the stored time move back when the keys do, after a larger backward
+        // step of the clock.
+        let is_valid_for_key = move |stored_time_ms: u64| {
             (key_time_ms + 1..=key_time_ms + STEP_BACK_MS_MAX).contains(&stored_time_ms)
         };
         if !self
             .stored_time_ms
             .try_lock()
-            .is_some_and(|stored_time_ms| covers_key(*stored_time_ms))
+            .is_some_and(|stored_time_ms| is_valid_for_key(*stored_time_ms))
         {
             let data_dir = self.data_dir.clone();
             let stored_time_ms = Arc::clone(&self.stored_time_ms);
             let write = move || {
                 let mut stored_time_ms = stored_time_ms.lock();
-                let new_time_ms = if covers_key(*stored_time_ms) {
+                let new_time_ms = if is_valid_for_key(*stored_time_ms) {
                     (key_time_ms + STORED_TIME_LEAD_MS).max(*stored_time_ms)
                 } else {
                     key_time_ms + STORED_TIME_LEAD_MS

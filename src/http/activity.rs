@@ -91,7 +91,8 @@ impl Activity {
             required_rights,
             Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData
         );
-        // Skip polls of the app's log, because these metrics measure how well devices are served.
+        // Reading the deployed app's log has no activity. The metrics measure how well devices are
+        // served, and polls of the log would distort them.
         if path == "/v1/app/logs" {
             return None;
         }

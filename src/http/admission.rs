@@ -36,8 +36,8 @@ pub mod download;
 /// The permits that a request holds until its response is ready.
 pub struct RequestPermits {
     _slot: Option<RequestSlot>,
-    /// For a request with a body, the cell in which [`AdmittingBody`] stores the slot once the body
-    /// has arrived. The body may outlive `RequestPermits`.
+    /// Receives the slot from [`AdmittingBody`] once the body has arrived. `None` if the slot is
+    /// not acquired that way. The body may outlive `RequestPermits`.
     slot_cell: Option<SlotCell>,
     _request_count_permit: Option<SharePermit>,
     slot_wait: Duration,
@@ -220,8 +220,9 @@ struct BodyMeter {
     small_body_permit: SharePermit,
     large_body_permit: SharePermit,
     received_bytes: usize,
-    /// The length of the URL path, which approximates the key's size for the write quota. `None` if
-    /// the request is not a write, or has already been charged.
+    /// The length of the URL path. The write quota is charged for the body plus this length, which
+    /// approximates the key's size. `None` if the request is not a write, or has already been
+    /// charged.
     path_bytes: Option<usize>,
 }
 
@@ -267,7 +268,7 @@ struct AdmittingBody {
     has_fully_arrived: bool,
     credential: Option<Credential>,
     /// When the request started to wait for its body. Once this is set, each poll checks
-    /// `credential` again, because it may be revoked during the wait.
+    /// `credential` again, because the credential may be revoked during the wait.
     body_wait_since: Option<Instant>,
     slot_wait_since: Option<Instant>,
     body_meter: Option<BodyMeter>,

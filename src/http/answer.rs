@@ -34,6 +34,7 @@ pub struct ResponseBody {
     /// Records the client's reading progress.
     open_request: OpenRequest,
     _memory_permit: Option<OwnedSemaphorePermit>,
+    /// Counts the response against the caller's own memory quota.
     _response_charge: Option<ResponseCharge>,
 }
 

@@ -263,9 +263,10 @@ pub fn forward_to_channel(
             let chunk = match reader.next_chunk().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
-                // After its last chunk, a body acquires one of the node's request slots, and fails
-                // with `BUSY` if none is free. Treat that as the end of the body: the consumer is a
-                // long-running job with its own permit, and needs no slot.
+                // The request's body is wrapped so that it acquires one of the node's request slots
+                // after its last chunk. `BUSY_CODE` means that no slot was free, but that all data
+                // has arrived. The consumer is a long-running job with its own permit and needs no
+                // slot, so end the stream normally.
                 Err(problem) if problem.code == BUSY_CODE => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };

@@ -140,8 +140,8 @@ impl OpenConnection {
         );
     }
 
-    /// Whether every response has been flushed completely. If so, any new output comes from hyper
-    /// itself and not from a handler.
+    /// Whether every response has been flushed completely. If so, any new output comes from the
+    /// HTTP library (hyper) and not from a request handler.
     pub fn is_flushed(&self) -> bool {
         let state = self.state();
         state.open_requests.is_empty()

@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn response_without_memory_evicts_a_stalled_reader() {
+    async fn a_stalled_connection_is_evicted_when_response_memory_runs_out() {
         let table = ConnectionTable::new(super::ConnectionLimits::with_total(20));
         let stalled_slot = table.admit(address("127.0.0.1")).await.unwrap();
         let healthy_slot = table.admit(address("127.0.0.1")).await.unwrap();
@@ -430,11 +430,17 @@ mod tests {
             .await
             .unwrap();
 
-        for (is_read, expected_status) in [(true, 503), (false, 504)] {
+        for (is_read_only, expected_status) in [(true, 503), (false, 504)] {
             let large_response = Response::new(vec![0; 100_000].into());
             let request = slot.connection.begin_request();
-            let response =
-                wrap_response(&table, request, Version::HTTP_11, is_read, large_response).await;
+            let response = wrap_response(
+                &table,
+                request,
+                Version::HTTP_11,
+                is_read_only,
+                large_response,
+            )
+            .await;
 
             assert_eq!(response.status(), expected_status);
         }

@@ -35,7 +35,8 @@ pub(super) struct ConnectionContext {
     pub(super) connection_table: ConnectionTable,
     pub(super) connection: Arc<OpenConnection>,
     pub(super) peer: Peer,
-    /// The number of times that the process had been suspended before it accepted the connection.
+    /// How many pauses (suspensions of the whole process) had occurred when the connection was
+    /// accepted.
     pub(super) pause_count_at_accept: u64,
 }
 
@@ -46,9 +47,9 @@ impl ConnectionContext {
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = io::Result<Response<ResponseBody>>> + Send + use<> {
-        // Drop the request if the process has been suspended since it accepted the connection,
-        // because the client has probably timed out by now. The control socket is exempt: its
-        // client is an operator, who keeps waiting.
+        // Drop the request if the process has been paused since it accepted the connection, because
+        // the client has probably timed out by now. The control socket is exempt: its client is an
+        // operator, who keeps waiting.
         let may_predate_pause =
             self.peer != Peer::ControlSocket && pulse::pause_count() != self.pause_count_at_accept;
 
@@ -131,5 +132,5 @@ pub(super) fn response_or_500(
 
 /// Waits until `stop` becomes true or its sender is dropped.
 pub(super) async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
-    let _sender_dropped = stop.wait_for(|stop| *stop).await;
+    let _wait_result = stop.wait_for(|stop| *stop).await;
 }

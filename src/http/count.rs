@@ -60,8 +60,8 @@ pub(super) struct RequestTracker<'r> {
     node: &'r Node,
     entry: &'r RouteEntry,
     started_at: Instant,
-    /// Set only for requests from API clients, the app and the app's pages. Refusals of console
-    /// users are not counted, because they see the error page themselves.
+    /// Set only for requests from API clients, the app and the app's pages. A console user's
+    /// request has none, so its refusal is not counted: the user already sees the error page.
     summary: Option<RequestSummary>,
     /// Whether the deployed JavaScript app has sent this request to its own node. Such a request is
     /// left out of the latency histogram and the table of refusals, because the request that
@@ -381,8 +381,8 @@ impl<'r> RequestTracker<'r> {
             outcome.token_name = token_name.as_deref().unwrap_or_default();
         }
 
-        // A call to the app is served as a long poll, so `latency` excludes the time in which the
-        // app's code ran. That time is real latency, so use the full elapsed time.
+        // `latency` excludes the wait of a long poll. A call to the app is served as a long poll,
+        // but its wait is the time in which the app's code runs, so use the full elapsed time.
         let latency = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             self.started_at.elapsed()
         } else {
@@ -390,7 +390,9 @@ impl<'r> RequestTracker<'r> {
         };
         // A task poll is never reported as slow. Its handler deliberately waits for the next run of
         // a scheduled task.
-        if node.request_outcomes.extremes.may_be_slow(latency) && activity.name != TASK_POLLS {
+        if node.request_outcomes.extremes.may_be_among_slowest(latency)
+            && activity.name != TASK_POLLS
+        {
             self.record_slow_request(&without_unknown_resource(node, &outcome), latency);
         }
 
@@ -535,7 +537,7 @@ impl Drop for RequestTracker<'_> {
                 .node
                 .request_outcomes
                 .extremes
-                .may_be_slow(outcome.duration)
+                .may_be_among_slowest(outcome.duration)
             {
                 self.record_slow_request(&outcome, outcome.duration);
             }

@@ -79,9 +79,10 @@ impl ControlFrameLimiter {
         }
 
         self.header_len = 0;
-        let [a, b, c, frame_type, ..] = self.header;
+        let [len_high, len_mid, len_low, frame_type, ..] = self.header;
         self.remaining_payload_bytes =
-            usize::try_from(u32::from_be_bytes([0, a, b, c])).unwrap_or(usize::MAX);
+            usize::try_from(u32::from_be_bytes([0, len_high, len_mid, len_low]))
+                .unwrap_or(usize::MAX);
 
         if matches!(frame_type, SETTINGS_TYPE | PING_TYPE)
             && self.counter.count_and_check_limit(time::mono())

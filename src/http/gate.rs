@@ -129,7 +129,7 @@ impl AccessMiddleware {
             return response;
         }
 
-        let work_guard = flight::begin_operation(route.operation as usize);
+        let operation_guard = flight::begin_operation(route.operation as usize);
         // Fault injection for tests.
         drill::maybe_panic_in_request();
         let peer_ip = peer::socket_ip(&request);
@@ -164,6 +164,7 @@ impl AccessMiddleware {
             Ok(permits) => {
                 let caller = request.extensions().get::<Caller>();
                 let credential = caller.and_then(Caller::credential);
+                // A share is the caller's quota of this node's capacity.
                 let share = caller.and_then(|caller| caller.share.clone());
                 let mut response = run_handler(request).await;
                 (tracker.slot_wait, tracker.body_wait) =
@@ -171,7 +172,7 @@ impl AccessMiddleware {
 
                 if let Some(deferred_response) = long_poll::take_deferred(&response) {
                     let wait_start = time::mono();
-                    drop(work_guard);
+                    drop(operation_guard);
                     tracker.is_long_poll = true;
                     response = deferred_response.await;
                     deliberate_wait = wait_start.elapsed();

@@ -1,9 +1,9 @@
 //! Passes listening sockets from one worker (the process that serves requests) to the next, so that
 //! no client is refused while a new release starts.
 //!
-//! Every Ringfort process inherits both ends of one Unix socket pair from the process that started
-//! Ringfort. The old worker sends its listeners into that pair (`SCM_RIGHTS`). Until the next
-//! worker receives them, the kernel keeps the listeners open and queues incoming connections.
+//! The first Ringfort process creates one Unix socket pair, and its descendants inherit both ends.
+//! The old worker sends its listeners into that pair (`SCM_RIGHTS`). Until the next worker receives
+//! them, the kernel keeps the listeners open and queues incoming connections.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

@@ -18,7 +18,7 @@ const CAPITALIZED_NAMES: [&str; 6] = [
     "Location",
 ];
 
-pub(super) fn with_header_case(name: &str) -> &str {
+pub(super) fn capitalize_if_listed(name: &str) -> &str {
     CAPITALIZED_NAMES
         .into_iter()
         .find(|capitalized| capitalized.eq_ignore_ascii_case(name))
@@ -29,13 +29,13 @@ pub(super) fn with_header_case(name: &str) -> &str {
 pub(super) async fn header_case_extension() -> &'static Extensions {
     static EXTENSION: OnceCell<Extensions> = OnceCell::const_new();
     EXTENSION
-        .get_or_init(|| Box::pin(async { parse_sample().await.unwrap_or_default() }))
+        .get_or_init(|| Box::pin(async { parse_sample_response().await.unwrap_or_default() }))
         .await
 }
 
 /// Has hyper parse a sample response, and returns the resulting extensions. hyper's type for header
 /// spellings is private, so parsing a message is the only way to obtain a value of it.
-async fn parse_sample() -> Option<Extensions> {
+async fn parse_sample_response() -> Option<Extensions> {
     let sample = format!(
         "HTTP/1.1 200 OK\r\n{}\r\n",
         CAPITALIZED_NAMES

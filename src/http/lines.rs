@@ -41,7 +41,8 @@ pub fn is_progress_requested(headers: &HeaderMap) -> bool {
 }
 
 /// Runs a job, and responds with a stream of `ProgressLine`s that ends with the job's result. For
-/// an import, the progress includes each rejected row. The job ends if the client disconnects.
+/// an import, the progress includes each rejected row. If the client disconnects, the job's
+/// progress channel is closed, which stops the job.
 pub fn stream_progress<R, F>(
     run_job: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static,
 ) -> Response

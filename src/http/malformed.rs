@@ -11,8 +11,8 @@ use ringfort_base::limits::HEAD_BYTES_MAX;
 /// hyper's limit on the number of header fields in a request.
 const HEADER_FIELDS_MAX: usize = 100;
 
-/// Whether these bytes start a 4xx response. The first status digit is checked before the prefix,
-/// because that cheap test rejects most responses.
+/// Whether these bytes start a 4xx response. The first digit of the status is tested first, because
+/// that test is cheap and rules out most responses.
 pub(super) fn starts_with_4xx_status(response: &[u8]) -> bool {
     response.get(9) == Some(&b'4') && response.starts_with(b"HTTP/1.")
 }

@@ -32,9 +32,9 @@ pub fn api_callback(routes: ServedRoutes) -> NestedRequestHandler {
                 )
             };
 
-            // A request that runs a queue job gets a longer limit, so that the app's call timeout
-            // expires first and counts as a failed attempt. Exceeding this limit does not count as
-            // one, so a slow job would otherwise be retried forever.
+            // Give a request that runs a queue job a longer `time_limit`, so that the timeout of
+            // the app call expires first. Only that timeout counts as a failed attempt of the job.
+            // If `time_limit` expired first, a slow job would be retried forever.
             let time_limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
                 3 * REPLY_TIME
             } else {

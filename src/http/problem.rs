@@ -26,8 +26,8 @@ use ringfort_runtime::share_owner::ShareOwner;
 /// The error code for a device request that is refused in rescue mode. In that mode, the node has
 /// failed to start and serves only diagnostics.
 pub(crate) const RESCUE_MODE_CODE: &str = "rescue";
-/// The error code for an exception in the deployed JavaScript app, thrown by a method of one of its
-/// objects.
+/// The error code for an exception thrown by a method of a persistent object in the deployed
+/// JavaScript app.
 pub const METHOD_FAILED_CODE: &str = "method_failed";
 
 /// The error code for [`NodeError::Busy`], and for an exhausted quota that applies per node.
@@ -338,8 +338,8 @@ impl Problem {
             |code| new_problem(StatusCode::SERVICE_UNAVAILABLE, code).with_outcome("failed");
 
         match error {
-            // The quotas of a token and of all anonymous visitors apply per node. Another node may
-            // still serve the client, so respond as a busy node does.
+            // These quotas (one per token, and one shared by all anonymous visitors) apply per
+            // node. Another node may still serve the client, so respond as a busy node does.
             NodeError::Busy
             | NodeError::ShareUsedUp {
                 owner: ShareOwner::Token(_) | ShareOwner::AllVisitors,

@@ -8,6 +8,7 @@ use crate::problem::Problem;
 use ringfort_base::limits::TTL_MS_MAX;
 use ringfort_base::units;
 
+/// A URL's query parameters, as pairs of name and percent-decoded value.
 #[derive(Debug, Default)]
 pub struct Query(Vec<(String, Vec<u8>)>);
 

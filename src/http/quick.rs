@@ -198,7 +198,7 @@ where
     );
     append(b"\r\n");
     for (name, value) in &parts.headers {
-        append(header_case::with_header_case(name.as_str()).as_bytes());
+        append(header_case::capitalize_if_listed(name.as_str()).as_bytes());
         append(b": ");
         append(value.as_bytes());
         append(b"\r\n");

@@ -110,7 +110,7 @@ pub fn check_data_limits(
             "this needs the whole bucket",
         ),
         AccessedData::BucketDefinition => (
-            caller.may_access_any_key(&extract_bucket()?),
+            caller.may_access_some_key(&extract_bucket()?),
             "this bucket is outside",
         ),
     };
@@ -175,8 +175,9 @@ pub fn check_raw_access(
     };
 
     let has_index = |index| state.schema(bucket.id).indexes.contains_key(index);
-    // Also recognize an object bucket by its two indexes, because the app's manifest is unavailable
-    // before this node has loaded the app and after the app's removal.
+    // A bucket holds app objects if the app's manifest declares it, or if it has both indexes of an
+    // object bucket. The index check is needed because there is no manifest before this node has
+    // loaded the app, or after the app is removed.
     let holds_objects = || {
         let is_declared = node.app.running_package().is_some_and(|package| {
             package

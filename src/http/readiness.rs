@@ -40,7 +40,7 @@ pub fn check_ready(node: &Node) -> Result<(), Problem> {
             None => "this node has not caught up with its cluster; use another".to_owned(),
         };
         fail_with_503("recovering", detail)
-    } else if let unreachable_nodes = node.cluster.needed_unreachable_nodes()
+    } else if let unreachable_nodes = node.cluster.unreachable_nodes_blocking_quorum()
         && !unreachable_nodes.is_empty()
     {
         let names: Vec<String> = unreachable_nodes

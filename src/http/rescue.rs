@@ -114,7 +114,7 @@ async fn handle_request(
         .find(is_match)
         .copied()
     else {
-        return refuse_unserved(&rescue_middleware, &request);
+        return refuse_unknown_route(&rescue_middleware, &request);
     };
 
     let mut response = match admit(
@@ -185,13 +185,13 @@ async fn unknown_path_fallback(
     match host::check_with_names(&request, |name| {
         rescue_middleware.rescue.has_host_name(name)
     }) {
-        Ok(()) => refuse_unserved(&rescue_middleware, &request),
+        Ok(()) => refuse_unknown_route(&rescue_middleware, &request),
         Err(problem) => gate::wrong_host_response(problem),
     }
 }
 
 /// Refuses a request for a route that the rescue console does not serve.
-fn refuse_unserved(rescue_middleware: &RescueMiddleware, request: &Request) -> Response {
+fn refuse_unknown_route(rescue_middleware: &RescueMiddleware, request: &Request) -> Response {
     let refused_request = RefusedRequest::of(request);
     let is_api_path = ["/v1/", "/d/", "/metrics"]
         .iter()

@@ -314,7 +314,7 @@ impl RouteTable {
             .find(|(entry, _)| entry.route.method == method && entry.route.path.starts_with(prefix))
     }
 
-    /// The methods that a path accepts.
+    /// The methods that the route pattern `path` accepts.
     pub fn methods(&self, path: &str) -> Vec<&'static str> {
         let routes = self
             .entries
@@ -332,7 +332,7 @@ impl RouteTable {
             .collect()
     }
 
-    /// The error renderer of the route set that contains this path.
+    /// The error renderer of the route set that contains the route pattern `path`.
     pub fn renderer_for_route(&self, path: &str) -> RefusalRenderer {
         self.entries
             .iter()

@@ -57,6 +57,7 @@ impl ServedRoutes {
             return Box::pin(web::respond(access_middleware, request));
         }
 
+        // A direct route has a handler that can be called without going through the router.
         let direct_route = self
             .access_middleware
             .as_ref()

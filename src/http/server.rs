@@ -182,7 +182,7 @@ fn inherit_or_bind(
 
     // Disable Nagle's algorithm, so that small responses are sent at once. Accepted sockets inherit
     // the option.
-    let _unsupported = rustix::net::sockopt::set_tcp_nodelay(&listener, true);
+    let _nodelay_result = rustix::net::sockopt::set_tcp_nodelay(&listener, true);
     Ok(listener)
 }
 
@@ -339,7 +339,7 @@ impl Listeners {
         }
 
         for task in accept_tasks {
-            let _ended = task.await;
+            let _join_result = task.await;
         }
         let all_closed = async {
             server.connections.wait_until_empty().await;
@@ -419,7 +419,7 @@ impl Server {
             let accept_result = tokio::select! {
                 accept_result = listener.accept() => accept_result,
                 () = wait_for_stop(&mut self.stop) => {
-                    let _ignored = std::fs::remove_file(&path);
+                    let _remove_result = std::fs::remove_file(&path);
                     return;
                 }
             };
@@ -508,7 +508,7 @@ impl Server {
                 .await
             }
             quick::FastPathEnd::Close => {
-                let _ignored = Box::new(LingeringStream::new(
+                let _shutdown_result = Box::new(LingeringStream::new(
                     Box::new(stream) as Box<dyn AnyStream>,
                     Arc::clone(&slot.connection),
                     stop,
@@ -527,8 +527,10 @@ impl Server {
         slot: &ConnectionSlot,
         mut stop: watch::Receiver<bool>,
     ) {
-        // This response extension sets the letter case of header names.
+        // hyper reads this map from a response's extensions, to choose the letter case of the
+        // header names.
         let header_case_map = crate::header_case::header_case_extension().await;
+        // A cork can hold back the connection's writes, so that they are sent together.
         let cork = Cork::default();
         let stream = CorkedStream {
             stream,
@@ -587,7 +589,7 @@ impl Server {
             reason = slot.connection.wait_for_close_reason() => {
                 if reason == CloseReason::Idle {
                     connection.as_mut().graceful_shutdown();
-                    let _closed = tokio::time::timeout(LINGER_TIMEOUT, connection).await;
+                    let _timeout_result = tokio::time::timeout(LINGER_TIMEOUT, connection).await;
                 }
                 Ok(())
             }
@@ -682,7 +684,7 @@ mod tests {
             });
             (StatusCode::NOT_FOUND, Body::from_stream(reason))
         };
-        let (_stop, stop) = watch::channel(false);
+        let (_stop_sender, stop) = watch::channel(false);
         let routes = Arc::new(Router::new().fallback(refusing_handler).into());
         let server = Server {
             routes,
@@ -719,7 +721,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn fast_path_and_hyper_cancel_an_abandoned_request_but_wait_after_a_half_close() {
-        let (_stop, stop) = watch::channel(false);
+        let (_stop_sender, stop) = watch::channel(false);
         let routes = Arc::new(Router::new().fallback(std::future::pending::<()>).into());
         let server = Server {
             routes,

@@ -103,7 +103,8 @@ fn parse_head(head: &Bytes) -> Option<(Request, usize)> {
             }
             let length = std::str::from_utf8(raw_header.value).ok()?.parse().ok()?;
 
-            // An overlong `Content-Length` line is left to the `framing` module, which refuses it.
+            // Leave the fast path if the `Content-Length` header line is too long, so that the
+            // `framing` module can refuse the request.
             let line = head.get(raw_header.name.as_ptr().addr() - head.as_ptr().addr()..)?;
             let is_line_short = line
                 .iter()

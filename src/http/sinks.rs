@@ -23,9 +23,9 @@ pub fn sink_name_from_path(uri: &Uri, param: path::Param) -> Result<String, Prob
     Ok(name)
 }
 
-/// Checks that the caller has the scope `data`, which some sink actions need in addition to their
-/// route's scope `operate`. A caller without `data` gets a 403, or a 404 if the sink does not
-/// exist.
+/// Checks that the caller has the access scope `data`. Some sink actions need it in addition to the
+/// scope `operate`, which their routes require. A caller without `data` gets a 403, or a 404 if the
+/// sink does not exist.
 pub async fn check_data_scope(
     node: &Node,
     caller: &Caller,
@@ -85,7 +85,7 @@ mod tests {
     use super::{DAY_MS, HOUR_MS, parse_time_span};
 
     #[test]
-    fn span_includes_the_whole_of_a_date_or_hour() {
+    fn time_span_includes_the_whole_day_or_hour_of_its_bounds() {
         let span_of = |from, to| parse_time_span(from, to, 9 * DAY_MS).ok();
         assert_eq!(
             span_of(Some("1970-01-02"), Some("1970-01-02")),

@@ -63,11 +63,12 @@ struct ServerConfigs {
 }
 
 impl ServerConfigs {
-    /// Most clients prefer AES-256 with SHA-384. They get the server's order of cipher suites,
-    /// which selects AES-128 with SHA-256, because processors compute both of these in hardware.
+    /// Chooses the configuration for a client. Most clients prefer AES-256 with SHA-384. For them
+    /// the server's order applies, which selects AES-128 with SHA-256, because processors
+    /// accelerate both of these in hardware.
     ///
-    /// Any other client gets its own order. A client that prefers ChaCha20, for example, lacks AES
-    /// hardware.
+    /// For any other client, its own order applies. A client that prefers ChaCha20, for example,
+    /// lacks AES hardware.
     fn for_client(&self, offered_suites: &[CipherSuite]) -> Arc<ServerConfig> {
         let supported_suites = &self.with_client_preference.crypto_provider().cipher_suites;
         let preferred_suite = offered_suites.iter().find(|suite| {
@@ -187,8 +188,8 @@ fn build_server_configs(
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.max_fragment_size = fragment_bytes_max;
     config.ticketer = ring::Ticketer::new()?;
-    // Each ticket resumes one connection. One is enough, because a client device has one connection
-    // at a time.
+    // Send one session ticket per handshake. A ticket resumes one connection, and a client device
+    // has only one connection at a time.
     config.send_tls13_tickets = 1;
 
     let with_client_preference = Arc::new(config.clone());

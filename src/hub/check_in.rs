@@ -33,9 +33,9 @@ const TICK_INTERVAL: Duration = Duration::from_secs(2);
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A change in `CheckInTriggers` causes a check-in with the server ahead of schedule, but at most
 /// this often.
-const SERVER_INTERVAL_MIN_MS: u64 = 60_000;
+const EARLY_CHECK_IN_INTERVAL_MIN_MS: u64 = 60_000;
 /// A new alarm triggers a mail ahead of schedule, but at most this often.
-const MAIL_INTERVAL_MIN_MS: u64 = 3_600_000;
+const EARLY_MAIL_INTERVAL_MIN_MS: u64 = 3_600_000;
 /// After a machine starts, the first mail and the first read of the release list wait this long.
 /// Otherwise a machine that restarts often would repeat them at every start.
 const STARTUP_DELAY_MS: u64 = 10 * 60_000;
@@ -184,7 +184,7 @@ impl Hub {
         let intervals = Intervals {
             regular_ms: interval_ms,
             initial_delay_ms: loop_state.startup_delay_ms,
-            after_change_ms: MAIL_INTERVAL_MIN_MS,
+            after_change_ms: EARLY_MAIL_INTERVAL_MIN_MS,
         };
         let has_new_alarm = !triggers.alarms.is_subset(&loop_state.mailed_alarms);
         if settings.hub.mail_to.is_some()
@@ -199,8 +199,8 @@ impl Hub {
             loop_state.mailed_alarms.clone_from(&triggers.alarms);
         }
 
-        // The hub gets an early check-in if a trigger has changed, or if the last summary reported
-        // a failing cluster. The release list is read early only when the cluster becomes ready to
+        // Check in early with the hub if `triggers` has changed, or if the last summary reported a
+        // failing cluster. Read the release list early only when the cluster becomes ready to
         // install updates.
         let is_ready_to_install = triggers.details.is_ready_to_install;
         let (initial_delay_ms, has_changed) =
@@ -222,7 +222,7 @@ impl Hub {
         let intervals = Intervals {
             regular_ms: interval_ms,
             initial_delay_ms,
-            after_change_ms: SERVER_INTERVAL_MIN_MS,
+            after_change_ms: EARLY_CHECK_IN_INTERVAL_MIN_MS,
         };
         if !loop_state
             .server_schedule
@@ -253,9 +253,9 @@ impl Hub {
         }
     }
 
-    /// Installs offers and answers bundle requests in a separate task, because a transfer can take
-    /// an hour and the check-ins must continue meanwhile. Does nothing if the previous task still
-    /// runs.
+    /// Installs the offered versions, and answers the vendor's request for a diagnostics bundle.
+    /// This runs in a separate task, because a transfer can take an hour and the check-ins must
+    /// continue meanwhile. Does nothing if the previous task is still running.
     fn spawn_automatic_actions(self: &Arc<Self>, offers: Vec<Offer>) {
         let Ok(action_guard) = Arc::clone(&self.automatic_action_lock).try_lock_owned() else {
             return;

@@ -32,7 +32,8 @@ use ringfort_runtime::worker;
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of commands that wait in memory for a Raft commit. Beyond it, the oldest is
-/// dropped. One day's bundle requests and their decisions produce at most half as many.
+/// dropped. The limit is at least twice what one day's bundle requests, and the decisions on them,
+/// can produce.
 const UNCOMMITTED_COMMANDS_MAX: usize = 64;
 /// Check-ins must fail for this many intervals to raise the alarm. A brief outage at the vendor
 /// should not alarm the cluster's operators.
@@ -60,7 +61,7 @@ pub struct LastCheckIn {
     pub(crate) mail_failure: Option<String>,
     #[serde(skip)]
     server_failure: Option<String>,
-    /// Why the automatic answer to the vendor's open bundle request failed.
+    /// Why the automatic upload of the diagnostics bundle that the vendor has requested failed.
     pub(crate) upload_failure: Option<String>,
     /// Why the latest offers were not installed. Holds at most one entry for a Ringfort release,
     /// and one for an app package.
@@ -145,6 +146,7 @@ impl VendorLedger {
     pub(crate) fn state(&self) -> HubState {
         let mut state = self.state_with_uncommitted();
         if state.origin != vendor_server_origin(&self.configuration.current()) {
+            // Applying an empty response withdraws all requests and offers.
             state.apply(HubCommand::Receive {
                 response: Default::default(),
                 at_ms: 0,
@@ -154,8 +156,8 @@ impl VendorLedger {
     }
 
     /// Applies a command at once on this machine, and on all other machines as soon as Raft commits
-    /// it. Returns any bundle request and offers that the command added. They must be announced to
-    /// the admins.
+    /// it. Returns any bundle request and offers that the command added, so that the caller can
+    /// announce them to the admins.
     pub(crate) async fn apply(&self, command: HubCommand) -> Announcements {
         let state_before = self.state_with_uncommitted();
         let mut state_after = state_before.clone();

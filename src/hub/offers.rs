@@ -489,9 +489,9 @@ impl Hub {
                 .review_offer(bytes.into(), &offer.id.version),
         )
         .await?;
-        // Check again, because someone may have deployed a newer version during the download. This
-        // must follow `review_offer`, which records the app's revision so that `deploy` detects any
-        // later deployment.
+        // Someone may have deployed a newer version during the download, so check again that the
+        // offer is an upgrade. Do so after `review_offer` has recorded the app's revision: `deploy`
+        // then detects any deployment that this check misses.
         self.check_is_upgrade(offer).map(|()| review)
     }
 

@@ -16,7 +16,7 @@ use ringfort_runtime::worker;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 impl Hub {
-    /// Answers a request of the hub by uploading a bundle that is stored on this machine.
+    /// Answers the hub's request by uploading a bundle that is stored on this machine.
     pub async fn send_bundle(
         self: &Arc<Self>,
         caller: &Caller,
@@ -229,9 +229,9 @@ impl Hub {
         }
     }
 
-    /// Tells the hub at once that its request was answered, by checking in from this machine. The
-    /// regular check-in may run on another machine, which cannot learn of the answer while Raft has
-    /// no majority.
+    /// Notifies the hub at once that its request was answered, by sending a check-in (the periodic
+    /// status report) from this machine. The next regular check-in may come from another machine,
+    /// which cannot learn of the answer while Raft has no majority.
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {

@@ -15,8 +15,8 @@ use ringfort_runtime::cluster::queries::Unanswered;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Hub")]
 pub struct HubView {
-    /// Where the site sends its health summaries: the hub's URL without its token, or else a mail
-    /// address. Null if the site sends none.
+    /// Where the site sends its check-ins (periodic health summaries): the hub's URL without its
+    /// token, or else a mail address. Null if the site sends none.
     pub address: Option<String>,
     /// This site's name at the hub.
     pub site: Option<String>,
@@ -25,6 +25,7 @@ pub struct HubView {
     pub uses_release_list: bool,
     /// The interval between check-ins, in seconds.
     pub every_s: u64,
+    /// How the site responds when the hub requests a diagnostics bundle.
     pub consent: Consent,
     pub update_window: Option<String>,
     /// What prevents an automatic installation now. Null if nothing does, or if no update window is
@@ -38,6 +39,7 @@ pub struct HubView {
     /// Requests for bundles, newest first. At most one is open.
     pub requests: Vec<RequestView>,
     pub offers: Vec<OfferView>,
+    /// The machines that did not respond to the query for their last check-in.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -83,8 +85,8 @@ pub struct OfferView {
     pub problem: Option<String>,
 }
 
-/// The bundle request and offers that wait for an admin. They are read from this machine's state,
-/// which is cheap enough to do for any console page.
+/// The bundle request and the offers that wait for an admin's decision. Building this value reads
+/// only local state, so it is cheap enough for every console page.
 #[derive(Debug, Clone, Default)]
 pub struct PendingDecisions {
     /// Whether a request for a diagnostics bundle is open.

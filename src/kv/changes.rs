@@ -34,7 +34,7 @@ impl Keys {
 
         let mut poll_result = poll()?;
         if poll_result.keys.is_empty() && !poll_result.has_gap {
-            let _timed_out = timeout(POLL_WAIT, poll_result.change_receiver.changed()).await;
+            let _timeout_result = timeout(POLL_WAIT, poll_result.change_receiver.changed()).await;
             poll_result = poll()?;
         }
         let PollResult {

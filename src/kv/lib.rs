@@ -56,7 +56,7 @@ struct Inner {
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
-    /// The key that signs the causal context tokens given to clients.
+    /// The HMAC key that signs the causal context tokens given to clients.
     context_secret: Redacted<HmacKey>,
     op_id_generator: OpIdGenerator,
     log_entry_state: entries::LogEntryState,

@@ -25,11 +25,11 @@ pub mod here;
 pub mod joined;
 pub mod walk;
 
-/// The largest value that a list shows beside its key.
+/// The maximum size of a value that a list returns inline with its key.
 const SHORT_VALUE_BYTES_MAX: usize = 4096;
 
-/// The time after which a list request returns a short page, if it has had to skip keys (such as
-/// deleted or expired ones). The time is below the timeouts of common clients.
+/// How long a list request may spend skipping keys, such as deleted or expired ones, before it
+/// returns a short page. It is below the timeouts of common clients.
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A page accepts no more values once their total size reaches this limit.
@@ -408,7 +408,8 @@ impl Keys {
                         walk.grow_fetch_len();
                     }
                     match walk.fetch_more(deadline).await {
-                        // The page is complete up to the last visited key, so return a short page.
+                        // The fetch timed out, but no key up to the last visited one is missing.
+                        // Return a short page.
                         Err(NodeError::TooSlow { .. }) if last_visited_key.is_some() => {
                             return Ok(last_visited_key.as_ref().map(to_user_key));
                         }

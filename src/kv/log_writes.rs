@@ -1,7 +1,7 @@
 //! Writes to a change log. A change log is an internal bucket that records another bucket's
 //! changes, for delivery to external systems (sinks). Most log entries are replicated together with
-//! the write that they describe. This file handles the other writes: standalone entries, and
-//! records of each sink's delivery progress.
+//! the write that they describe. This file writes the rest: *standalone* entries, which are
+//! replicated on their own, and records of each sink's delivery progress.
 
 use crate::Keys;
 use crate::coordinator::WriteRequest;

@@ -242,8 +242,9 @@ impl Keys {
         update: &Update,
         next: NextVersion,
     ) -> NewVersion {
-        // A restore may have set this floor. A key without a stored version gets a timestamp above
-        // it.
+        // A restore may have set a lower bound for the bucket's timestamps. Treat it like the
+        // timestamp of a purged tombstone, so that a key without a stored version gets a higher
+        // one.
         let timestamp_floor = view.state.timestamp_floor(key.bucket());
         let next = NextVersion {
             highest_purged_timestamp: next.highest_purged_timestamp.max(timestamp_floor),
@@ -284,7 +285,7 @@ impl Keys {
         if update.action == Action::Delete || is_progress_record {
             Ok(())
         } else {
-            self.0.disk.check_space()
+            self.0.disk.check_accepts_writes()
         }
     }
 
@@ -426,25 +427,25 @@ impl Keys {
             return AddNotePolicy::NoNotes;
         }
 
-        // A note may expire with its deduplication record only if every owner (replica) has been up
-        // since this cutoff. An owner that was unreachable may have applied the same increment, and
-        // may replicate it after that record has expired.
-        let stable_cutoff_ms = MonotonicTime::now()
+        // A note may expire together with the write's deduplication record only if every owner
+        // (replica) has been up for a whole `IDEMPOTENCY_KEY_TTL`. An owner that was unreachable
+        // may have applied the same increment, and may replicate it after that record has expired.
+        let up_since_cutoff_ms = MonotonicTime::now()
             .as_millis()
             .saturating_sub(time::millis(IDEMPOTENCY_KEY_TTL));
         let peers = self.0.cluster.peer_status();
-        let is_stable = |owner: NodeId| {
+        let has_stayed_up = |owner: NodeId| {
             owner == self.local_node()
                 || peers.get(&owner).is_some_and(|peer| {
-                    peer.status == Status::Up && peer.status_since_ms <= stable_cutoff_ms
+                    peer.status == Status::Up && peer.status_since_ms <= up_since_cutoff_ms
                 })
         };
 
-        let are_all_stable = view
+        let have_all_stayed_up = view
             .assignment(key.partition())
             .write_owners(bucket_info.replication)
-            .all(is_stable);
-        if are_all_stable && !view.is_linked_bucket(key.bucket()) {
+            .all(has_stayed_up);
+        if have_all_stayed_up && !view.is_linked_bucket(key.bucket()) {
             AddNotePolicy::DropWithDedupRecord
         } else {
             AddNotePolicy::OutliveDedupRecord

@@ -36,7 +36,7 @@ const BYTES_PER_PERMIT: usize = 16 << 10;
 const RETRY_DELAYS_MS: [u64; 7] = [10, 20, 50, 100, 250, 500, 1000];
 
 impl Keys {
-    /// Writes a strong key, and logs the new version in the background.
+    /// Writes a strong key, and appends the new version to the change log in the background.
     pub(crate) async fn write_and_log(
         &self,
         key: &IndexKey,
@@ -127,12 +127,12 @@ impl Keys {
             newest_sink: log_and_newest_sink.map(|(_, sink)| sink),
         };
 
-        if let Some((log, sink)) = log_and_newest_sink {
+        if let Some((log_id, sink)) = log_and_newest_sink {
             let changes = versions.into_iter().map(|version| {
                 LoggedChange::for_strong_write(key.user_key(), version, WallTime::now().as_millis())
             });
             try_join_all(changes.map(|change| {
-                self.write_log_entry((log, Addressees::UpTo(sink)), key.bucket(), change)
+                self.write_log_entry((log_id, Addressees::UpTo(sink)), key.bucket(), change)
             }))
             .await?;
         }

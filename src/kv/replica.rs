@@ -132,7 +132,8 @@ impl Replica {
     }
 
     /// Merges objects and returns when all are durable. `sent_ms` is the send time on the sender's
-    /// monotonic clock.
+    /// monotonic clock. It is needed to convert the expiry times of deduplication records to this
+    /// node's clock.
     pub async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<MergeResult> {
         let sent_and_now = (sent_ms, MonotonicTime::now());
         let start_merge = |merge| self.start_merge(view, &merge, sent_and_now);
@@ -144,11 +145,11 @@ impl Replica {
         // Await the newest journal record first. Once it is durable, so are the earlier records,
         // and the task wakes only once.
         for result in results.iter_mut().rev() {
-            if let Some(pending) = result
+            if let Some(pending_commit) = result
                 .as_mut()
                 .ok()
                 .and_then(|pending_merge| pending_merge.outcome.pending.take())
-                && pending.wait_durable().await.is_err()
+                && pending_commit.wait_durable().await.is_err()
             {
                 *result = Err(MergeResult::Refused);
             }

@@ -201,8 +201,8 @@ impl Keys {
         Ok(owners)
     }
 
-    /// Writes a key in `bucket` alone. A value in a `map` bucket may also have strong fields, which
-    /// are stored in a separate bucket and need a separate call.
+    /// Writes a key in `bucket`. For a `map` bucket, this does not write the value's strong fields.
+    /// They are stored in another bucket, and need a separate call.
     pub(super) async fn put_into_bucket(
         &self,
         view: &View,
@@ -235,10 +235,10 @@ impl Keys {
                 ..WriteRequest::new(index_key.clone(), update, required_acks)
             };
             let deadline = request.deadline;
-            let has_siblings = bucket.definition.kind == Kind::Siblings;
+            let is_siblings_bucket = bucket.definition.kind == Kind::Siblings;
             let completed_write = self.write(view, request).await?;
 
-            let sibling_count = if has_siblings {
+            let sibling_count = if is_siblings_bucket {
                 Box::pin(self.count_siblings(&index_key, deadline)).await
             } else {
                 None
@@ -293,7 +293,7 @@ impl Keys {
                     reason: NO_TTL_MESSAGE.to_owned(),
                 });
             }
-            Action::Put { .. } | Action::Patch(_) => self.0.disk.check_space()?,
+            Action::Put { .. } | Action::Patch(_) => self.0.disk.check_accepts_writes()?,
             Action::Delete => {}
         }
 
@@ -309,12 +309,12 @@ impl Keys {
             idempotency_key: has_idempotency_key.then_some(op_id),
         };
 
-        let log_target = self.view().change_log_of(key.bucket());
+        let change_log = self.view().change_log_of(key.bucket());
         let StrongWrite {
             dot,
             stamp,
             accepted_by,
-        } = match log_target {
+        } = match change_log {
             Some(_) => Box::pin(self.write_and_log(key, operation)).await?,
             None => self.0.strong.write(key, operation).await?,
         };
@@ -918,9 +918,9 @@ fn check_requested_quorum(
         });
     }
 
-    // A small cluster may have fewer owners than `replica_count`. Only the configured quorum size
-    // is then reduced to a majority of the owners. A larger requested size is used as given, so it
-    // may be impossible to meet.
+    // A small cluster may have fewer owners than `replica_count`. The configured quorum size then
+    // shrinks to a majority of the owners. A larger requested size does not shrink, so refuse it if
+    // it exceeds the number of owners.
     if requested_size > configured_size && usize::from(requested_size) > owner_count {
         return Err(NodeError::QuorumTooLarge {
             wanted: requested_size,

@@ -37,8 +37,8 @@ const TASK_ROW_OVERHEAD_BYTES: usize = IMPORT_IN_FLIGHT_BYTES_MAX / 512;
 
 /// The delay between two attempts to write a row.
 const ROW_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// A row's expiry time counts as equal to the stored one if they differ by at most this much. They
-/// rarely match exactly, because the row's is computed as the current time plus its TTL.
+/// A row's expiry time counts as equal to the stored expiry time if the two differ by at most this
+/// much. They rarely match exactly, because a row's expiry time is the current time plus its TTL.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
 /// How long to retry a row of [`Keys::put_merged_row`]. Such a row may be dozens of MiB in size.
 const MERGED_ROW_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,11 +61,11 @@ struct RowComparison {
 }
 
 impl RowComparison {
-    fn of(old: Option<&Object>, row_action: &Action, on_existing: ExistingValuePolicy) -> Self {
+    fn of(stored: Option<&Object>, row_action: &Action, on_existing: ExistingValuePolicy) -> Self {
         let now_ms = WallTime::now().as_millis();
-        let live_siblings: Vec<&Sibling> = old
+        let live_siblings: Vec<&Sibling> = stored
             .into_iter()
-            .flat_map(|old| old.live_siblings(now_ms))
+            .flat_map(|object| object.live_siblings(now_ms))
             .collect();
 
         let has_same_content = |sibling: &&&Sibling| match (&sibling.content, row_action) {
@@ -265,8 +265,8 @@ impl Keys {
 
         // This node is the only owner, so it compares and writes under the partition's lock.
         let observed_effect = Cell::new(RowEffect::Added);
-        let should_skip = |old: &Object| {
-            let comparison = RowComparison::of(Some(old), &update.action, on_existing);
+        let should_skip = |stored: &Object| {
+            let comparison = RowComparison::of(Some(stored), &update.action, on_existing);
             observed_effect.set(comparison.effect);
             !comparison.must_write
         };
@@ -398,8 +398,9 @@ impl Keys {
             };
 
             let keeps_existing = on_existing == ExistingValuePolicy::Keep
-                && kv.read_key(&index_key, None).await?.is_some_and(|old| {
-                    old.live_siblings(WallTime::now().as_millis())
+                && kv.read_key(&index_key, None).await?.is_some_and(|stored| {
+                    stored
+                        .live_siblings(WallTime::now().as_millis())
                         .next()
                         .is_some()
                 });
@@ -429,7 +430,7 @@ impl Keys {
             purge_floor: 0,
         }];
         loop {
-            self.0.disk.check_space()?;
+            self.0.disk.check_accepts_writes()?;
             foreign_objects[0].purge_floor =
                 self.0.store.purge_floor(foreign_objects[0].key.partition());
             match self

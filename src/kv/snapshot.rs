@@ -100,7 +100,8 @@ impl Keys {
             let nodes: Vec<_> = members.filter(|node| self.0.cluster.is_up(*node)).collect();
             check_read_quorums(&view, &nodes, unread_buckets)?;
 
-            // A hung node would prolong the pause of all others, so do without it if possible.
+            // Exclude unresponsive nodes if the others form a read quorum. Waiting for a hung node
+            // would prolong the pause on all other nodes.
             let mut responsive_nodes = nodes.clone();
             responsive_nodes.retain(|node| !self.0.cluster.is_unresponsive(*node));
             let nodes = match check_read_quorums(&view, &responsive_nodes, unread_buckets) {

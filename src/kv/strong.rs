@@ -62,9 +62,9 @@ use ringfort_store::partition::open::DiskStore;
 
 /// How long a request waits while no majority of the owners is reachable.
 const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a majority that is reachable but slow. A node that forwards a
-/// request waits for `OPERATION_BUDGET`, so this is a little shorter, to get the result back in
-/// time.
+/// How long a request waits for a majority that is reachable but slow. It is a little shorter than
+/// `OPERATION_BUDGET`, so that the result of a forwarded request arrives before the forwarding node
+/// times out.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
 /// The maximum total size of the large values that a node proposes concurrently. Beyond it, the
 /// proposals would slow each other down until all of them time out.
@@ -170,8 +170,8 @@ impl Strong {
     }
 
     /// Like [`Self::read`], but also completes or aborts every earlier proposal, so that none can
-    /// take effect later. This takes a proposal of its own, because a single-round read would miss
-    /// a write that is still in the network or waiting for a disk sync.
+    /// take effect later. It does so by running a proposal. A single-round read would miss a write
+    /// that is still in the network or waiting for a disk sync.
     pub async fn read_settled(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -182,8 +182,8 @@ impl Strong {
     /// Like [`Self::read_settled`], but uses a single-round read if this node is an owner and made
     /// the key's last proposal. That is safe, because any proposal in flight is detected:
     /// - Another node must first run a prepare round, and the read sees the resulting promises.
-    /// - A proposal from this node either is in the local replica already, or has marked the key's
-    ///   entry in `self.promises` as taken.
+    /// - A proposal from this node is either in the local replica already, or has taken the key's
+    ///   cached promise, which `self.promises` records.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -338,8 +338,10 @@ impl Strong {
         }
     }
 
-    /// Removes the versions in `trim`, which are already in the change log, from a key's outbox,
-    /// and returns an empty list. If `trim` is empty, returns the outbox's versions instead.
+    /// Removes the versions in `trim` from a key's outbox. They must already be in the change log.
+    ///
+    /// An empty `trim` reads the outbox instead, and returns its versions. Otherwise the result is
+    /// an empty list.
     pub(crate) async fn trim_outbox(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -375,7 +377,7 @@ impl Strong {
             match started_at.elapsed() {
                 elapsed if elapsed >= SLOW_MAJORITY_WAIT / 3 * 2 => return Err(NodeError::Busy),
                 elapsed if elapsed >= NO_MAJORITY_WAIT && !self.can_reach_majority(key, &[]) => {
-                    return Err(self.failure_reason(key));
+                    return Err(self.no_majority_error(key));
                 }
                 _ => {}
             }
@@ -493,7 +495,7 @@ impl Strong {
             Some(RequestResult::Decided(ForwardedResult {
                 outcome: ProposalOutcome::Failed,
                 ..
-            })) => self.failure_reason(key),
+            })) => self.no_majority_error(key),
             _ if self.control.view().bucket_info(key.bucket()).is_none() => NodeError::BucketGone,
             Some(_) | None => NodeError::OutcomeUnknown {
                 acked_by: Vec::new(),
@@ -505,7 +507,7 @@ impl Strong {
     }
 
     /// The error to report for a request whose proposal found no majority.
-    fn failure_reason(&self, key: &IndexKey) -> NodeError {
+    fn no_majority_error(&self, key: &IndexKey) -> NodeError {
         let Some((quorums, _)) = quorums_and_epoch(&self.control.view(), key) else {
             return NodeError::BucketGone;
         };
@@ -585,9 +587,10 @@ impl Strong {
         let frame = loop {
             match timeout(CHECK_INTERVAL, &mut response).await {
                 Ok(frame) => break frame?,
-                // Keep the key contended, so that this node does not propose for it meanwhile. The
-                // cell records only each node's latest proposal. That record must survive, because
-                // it shows whether this node's earlier attempt at the request took effect.
+                // Keep the key marked as contended, so that this node makes no new proposal for it
+                // while it waits. The cell records only each node's latest proposal, so a new one
+                // would erase the evidence of whether this node's earlier attempt at the request
+                // took effect.
                 Err(_) if self.is_reachable(first_owner) => self.mark_contended(key),
                 Err(_) => return Err(NoResponse::Unanswered),
             }
@@ -686,8 +689,8 @@ impl Strong {
     /// Returns the key's first responsive owner. Returns `None` if that owner is this node, or if
     /// no owner is responsive.
     ///
-    /// The first owner proposes for a contended key. If the key stores an app's stateful object,
-    /// the first owner also runs the object's calls and timers.
+    /// The first owner proposes for a contended key. If the key holds the state of a JavaScript
+    /// object of the deployed app, the first owner also runs that object's methods and timers.
     pub fn remote_first_owner(&self, key: &IndexKey) -> Option<NodeId> {
         let local_node = self.cluster.identity.node;
         self.responsive_owners(key)

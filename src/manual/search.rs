@@ -1,4 +1,5 @@
-//! Finds the sections that contain all words of a query, and extracts an excerpt from each.
+//! Searches the manual: finds the sections that contain all words of a query, and extracts an
+//! excerpt from each.
 //!
 //! The manual is only about a megabyte, so a scan is fast enough and needs no index. A word of the
 //! query matches the beginning of a word in the text, ignoring ASCII case.

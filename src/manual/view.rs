@@ -1,6 +1,6 @@
-//! Wraps a page or the search results in the common frame: the header and the navigation. The
-//! navigation mirrors the index page: each `<h2>` section there (a chapter) becomes a group of
-//! links.
+//! Renders a page of the manual, or its search results, inside the common frame: the header and the
+//! navigation. The navigation mirrors the index page: each `<h2>` section there (a chapter) becomes
+//! a group of links.
 
 use askama::Template;
 

@@ -390,8 +390,8 @@ impl Peers {
             .outbound
             .for_lane(lane)
             .send_message(body)
-            .inspect_err(|error| self.0.count_unsent(*error))?;
-        self.0.count_dropped(dropped_count);
+            .inspect_err(|error| self.0.count_if_queue_full(*error))?;
+        self.0.count_dropped_gossip(dropped_count);
         Ok(())
     }
 
@@ -422,8 +422,8 @@ impl Peers {
             .outbound
             .for_lane(lane)
             .send_request(body)
-            .inspect_err(|error| self.0.count_unsent(*error))?;
-        self.0.count_dropped(dropped_count);
+            .inspect_err(|error| self.0.count_if_queue_full(*error))?;
+        self.0.count_dropped_gossip(dropped_count);
         Ok(PendingCall::new(peer, lane, request_id, receiver))
     }
 
@@ -618,13 +618,13 @@ impl Shared {
             .send_modify(|change_count| *change_count += 1);
     }
 
-    fn count_unsent(&self, error: NotSent) {
+    fn count_if_queue_full(&self, error: NotSent) {
         if error == NotSent::QueueFull {
             self.counters.add(TransportEvent::SendQueueFull);
         }
     }
 
-    fn count_dropped(&self, dropped_count: usize) {
+    fn count_dropped_gossip(&self, dropped_count: usize) {
         if dropped_count > 0 {
             self.counters
                 .add_many(TransportEvent::GossipDropped, dropped_count);

@@ -125,7 +125,7 @@ pub(super) fn spawn(
     spawn_on_runtime(tasks::track_short_lived(name, task))
 }
 
-/// Spawns the handler of a request. Nothing waits for it.
+/// Spawns the handler of a peer's request. Nothing waits for the task.
 pub(super) fn spawn_handler(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
     spawn_for_lane(lane, tasks::track_short_lived("answer to a peer", task));
 }

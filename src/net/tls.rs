@@ -41,10 +41,10 @@ pub struct PeerIdentity {
     /// The certificate of the cluster's authority. While the authority is being replaced, two
     /// authorities are trusted, and the string holds both certificates.
     pub authority_pem: String,
-    /// This node's certificate, followed by its admission chain. The chain has a certificate for
-    /// this node's key, signed by the member that admitted it, then one for that member's key, and
-    /// so on. A peer that does not know this node's key yet follows the chain to a key that it
-    /// trusts.
+    /// This node's certificate, followed by its admission chain. The chain's first certificate is
+    /// for this node's key, and is signed by the member that admitted this node. The next is for
+    /// that member's key, and so on. A peer that does not know this node's key yet follows the
+    /// chain to a key that it trusts.
     pub certificate_pem: String,
     pub key_pem: Redacted<String>,
 }

@@ -597,8 +597,8 @@ pub(crate) fn assemble(
 }
 
 /// Returns the callback through which `Repair` finds the keys that are not yet replicated to the
-/// second site (another cluster). `Repair` cannot call `SiteService` directly, because its crate
-/// cannot depend on the `features` crate.
+/// second site (another cluster), and whose tombstones it therefore must not purge. `Repair` cannot
+/// call `SiteService` directly, because its crate cannot depend on the `features` crate.
 fn unsent_keys_callback(second_site: Arc<SiteService>) -> FindUnsentTombstones {
     Box::new(move |partition| second_site.unsent_keys(partition))
 }

@@ -117,10 +117,10 @@ pub fn start_service_workers(node: &Node) {
     );
 }
 
-/// Starts a worker of `subsystem`. `P` is the type of the state that the worker carries from one
-/// call of `work` to the next. If the subsystem has several workers, `P` selects one of them.
-fn spawn<P: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<P>>) {
-    fn worker_name<P: Default + Send, W: Worker<P>>(_: &W) -> &'static str {
+/// Starts a worker of `subsystem`. `S` is the type of the state that the worker carries from one
+/// call of `work` to the next. If the subsystem has several workers, `S` selects one of them.
+fn spawn<S: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<S>>) {
+    fn worker_name<S: Default + Send, W: Worker<S>>(_: &W) -> &'static str {
         W::NAME
     }
 
@@ -132,14 +132,14 @@ fn spawn<P: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<P
 
 /// Runs a worker's loop until the node stops or `work` returns `Wake::Never`. Each round waits for
 /// the worker's wake condition or signal, and then calls `work`.
-async fn run_worker<P: Default + Send, W: Worker<P>>(node: Node, subsystem: Arc<W>) {
+async fn run_worker<S: Default + Send, W: Worker<S>>(node: Node, subsystem: Arc<W>) {
     let task_group = tasks::group_named(W::NAME, Kind::Kept);
     let mut change_receivers = ChangeReceivers {
         control: node.control.watch_index(),
         settings: node.configuration.watch(),
     };
     let mut stop_signal = std::pin::pin!(wait_for_stop(&node, W::STOP));
-    let mut carried_state = P::default();
+    let mut carried_state = S::default();
     let mut wake_condition = W::START;
 
     while wake_condition != Wake::Never {

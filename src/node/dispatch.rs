@@ -50,8 +50,8 @@ fn is_served_in_any_state(request: &Request) -> bool {
 }
 
 /// Whether a request copies data for a handoff (the move of a partition to a new owner). A node
-/// that is not serving still passes such a request to its `Handoff` subsystem, unless the node's
-/// control state is older than the sender's.
+/// handles such a request even while it serves no other data, provided that its control state (the
+/// metadata that Raft replicates) is at least as new as the sender's.
 fn is_for_handoff(request: &Request) -> bool {
     matches!(
         request,
@@ -111,9 +111,9 @@ impl Node {
             Ok(frame) => {
                 self.cluster.observe_log_timestamp(frame.log_stamp);
 
-                // Read the purge floor, up to which tombstones were purged, before reading the
-                // data. Otherwise a concurrent purge could make the response claim a higher floor
-                // than the one that applied to its data.
+                // The response reports the purge floor, up to which tombstones were purged. Read
+                // the floor before the data. Otherwise, after a concurrent purge, the response
+                // could report a higher floor than the one in effect when the data was read.
                 let partition = frame.partition();
                 let purge_floor = partition.map_or(0, |partition| {
                     self.raise_and_get_purge_floor(partition, &frame)
@@ -147,9 +147,10 @@ impl Node {
     /// that Raft replicates). Histories can diverge after a disaster recovery. An id in the
     /// request, such as a bucket id, may then mean different things on the two nodes.
     ///
-    /// Returns true if there is no `history_mark`, or if the request cannot contain such ids. For a
-    /// data request, this node must first apply the Raft log up to the mark. It waits for that only
-    /// while it is serving, and returns false if it remains behind.
+    /// `history_mark` identifies the sender's history. Returns true if there is no mark, or if the
+    /// request cannot contain such ids. For a data request, this node must first apply the Raft log
+    /// up to the mark. If it is behind, it waits until the request's deadline, and returns false if
+    /// it has not caught up. A node that is not serving returns false without waiting.
     async fn shares_history(
         &self,
         history_mark: Option<HistoryMark>,

@@ -64,8 +64,8 @@ pub enum NodeOpenError {
         address: SocketAddr,
         source: std::io::Error,
     },
-    /// The marks file could not be opened. It stores this node's replication progress for each
-    /// partition.
+    /// The marks file, which stores this node's replication progress for each partition, could not
+    /// be opened.
     #[error(transparent)]
     MarksFile(#[from] MarksError),
     /// The first Raft command of a new cluster failed.

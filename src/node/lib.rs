@@ -162,6 +162,7 @@ pub struct NodeSubsystems {
     pub presence: Arc<Presence>,
     /// Authenticates and rate-limits groups of devices.
     pub fleets: Arc<Fleets>,
+    /// Lists devices with their last request, presence and alarms.
     pub devices: Devices,
     /// Records replaced and deleted files as events in the `timeline`.
     pub file_changes: FileChangeRecorder,
@@ -191,6 +192,7 @@ pub struct NodeSubsystems {
     /// Moves partitions between nodes.
     pub handoff: Arc<Handoff>,
     pub repair: Arc<Repair>,
+    /// Records why the processes of other nodes exited.
     pub peer_exits: Arc<PeerExits>,
     pub membership: Arc<Membership>,
     /// Reports which nodes own each partition.
@@ -203,6 +205,7 @@ pub struct NodeSubsystems {
     pub access: Arc<Access>,
     pub certificates: Arc<Certificates>,
     pub certificate_uploads: CertificateUploads,
+    /// Keeps the data directory's `identity/` files in sync with the control state.
     identity_files: Arc<IdentityFiles>,
     /// Holds the result page of a console form until the browser follows the redirect to it.
     pub form_results: FormResults,
@@ -210,6 +213,7 @@ pub struct NodeSubsystems {
     pub refusals: Arc<Refusals>,
     pub upgrades: Arc<UpgradeService>,
 
+    /// Records when this node could serve reads and writes of all data.
     pub availability: Arc<Availability>,
     /// The queue of unsent notification emails.
     pub mail_outbox: Arc<Outbox>,
@@ -221,10 +225,12 @@ pub struct NodeSubsystems {
     pub crash_reports: Arc<CrashReports>,
     /// Samples this node's counters for charts and load reports.
     pub sampler: Arc<Sampler>,
+    /// Counts the requests of each client, to find the busiest clients.
     pub client_counter: Arc<ClientCounter>,
     pub disk_monitor: Arc<DiskMonitor>,
     pub alarms: Arc<Alarms>,
     event_watcher: Arc<EventWatcher>,
+    /// Reports a node's internal state, such as its threads, tasks and files.
     pub introspection: Arc<Introspection>,
     /// Reconstructs the last minutes of an unresponsive node from the copies of its logs.
     pub last_minutes: Arc<LastMinutes>,

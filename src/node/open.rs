@@ -85,8 +85,9 @@ pub async fn open(
     unused::finish_cluster_change(&data_dir)?;
 
     let identity_dir = data_dir.subdir("identity");
-    // Rule out a copied directory before anything uses its identity. In particular, after
-    // `record_stage` the supervisor process reports crashes to the peers under that identity.
+    // Check that the directory is not a copy of another node's before anything uses its identity.
+    // In particular, once `record_stage` has run, the supervisor process reports crashes to the
+    // peers under that identity.
     let responding_nodes = check_not_copied(&options, &data_dir, &identity_dir).await?;
     flight::record_stage(Stage::HoldsDataDir);
 
@@ -97,7 +98,7 @@ pub async fn open(
         address_source,
         advertised_addresses,
     } = resolve_identity(&options, &data_dir, &identity_dir).await?;
-    record_worker_identity(&identity);
+    record_identity_for_crash_reports(&identity);
     let declaration = build_declaration(&options, address_source, advertised_addresses);
 
     restrict_identity_files(&identity_dir)?;
@@ -135,7 +136,7 @@ pub async fn open(
     copies::refuse_outdated_copy(identity.node, &responding_nodes, &raft.state())?;
 
     inbox.set_raft_group(raft.clone());
-    connect_to_peers(&transport, known_peers, &raft.state(), identity.node);
+    set_up_peers_and_fault_injection(&transport, known_peers, &raft.state(), identity.node);
     log_replay("control", &raft_report);
 
     let owner = StoreOwner {
@@ -163,13 +164,13 @@ pub async fn open(
     // At a first start, the store requires that directory to be empty.
     begin_incarnation(&marks_file, incarnation.number, &store);
 
-    // A wall clock that is ahead would expire values early. A `WallClock` without saved history
-    // therefore initially trusts the time only up to `previous_start_ms`, which is:
+    // A system clock that is ahead would expire values early. So if `WallClock` has no saved
+    // history, it initially trusts the time only up to `trusted_until_ms`, which is:
     // - after a restart, the time of the previous start (its incarnation number);
     // - on a newly joined node, 0, because the node receives existing values from its peers;
     // - in a new cluster, `None` (no limit), because there are no values yet.
-    let previous_start_ms = last_start_ms.or(identity.has_joined.then_some(0));
-    let clock = WallClock::open(&data_dir.subdir("journal"), previous_start_ms)
+    let trusted_until_ms = last_start_ms.or(identity.has_joined.then_some(0));
+    let clock = WallClock::open(&data_dir.subdir("journal"), trusted_until_ms)
         .map_err(io_error("reading what is known of the clock"))?;
 
     let cluster_identity = first::initialize_control_state(&raft, &identity).await?;
@@ -203,7 +204,8 @@ pub async fn open(
     })
 }
 
-/// Returns the incarnation that identifies this start of the node to its peers.
+/// Returns the incarnation that identifies this start of the node to its peers. Also saves its
+/// number, except at the first start.
 fn next_incarnation(identity: &Identity, marks_file: &MarksFile) -> io::Result<Incarnation> {
     let number = incarnation::next_number(marks_file);
     if identity.is_initialized {
@@ -218,7 +220,7 @@ fn next_incarnation(identity: &Identity, marks_file: &MarksFile) -> io::Result<I
 
 /// Registers the other nodes' addresses with the transport. Also starts fault injection, if an
 /// environment variable enables it.
-fn connect_to_peers(
+fn set_up_peers_and_fault_injection(
     transport: &GossipTransport,
     known_peers: Vec<ExistingMember>,
     state: &control::State,
@@ -255,7 +257,7 @@ async fn check_not_copied(
 
 /// Writes this node's id and name to the flight recorder, the buffer from which crash reports are
 /// built. Also writes the names of the operations that those reports count.
-fn record_worker_identity(identity: &Identity) {
+fn record_identity_for_crash_reports(identity: &Identity) {
     let operation_names = OPERATIONS
         .iter()
         .map(|(_, name)| (*name).to_owned())
@@ -503,9 +505,9 @@ fn resolve_addresses(address_source: &AdvertisedAddresses) -> Vec<String> {
     }
 }
 
-/// Saves the incarnation number of this run, and restores the store's tombstone purge watermarks
-/// from the marks file. Call it before any replicated write arrives, because without the watermarks
-/// such a write could resurrect deleted data.
+/// Saves the incarnation number of this run. Also restores the store's purge floors and highest
+/// purged timestamps, which record past tombstone purges, from the marks file. Call it before any
+/// replicated write arrives, because without those records the write could resurrect deleted data.
 fn begin_incarnation(marks_file: &MarksFile, incarnation_number: u64, store: &DiskStore) {
     incarnation::save_number(marks_file, incarnation_number);
     marks_file.read(|marks| {
@@ -612,8 +614,8 @@ async fn open_raft_group(
 fn suspend_voting(group: &Group, identity: &Identity, durability_file: &DurabilityFile) -> bool {
     let has_other_voters = identity.is_initialized && group.has_other_voters();
     if has_other_voters {
-        let has_lost_vote_state = durability_file.read(|state| state.has_lost_raft_state);
-        group.set_vote_guard(if has_lost_vote_state {
+        let has_lost_raft_state = durability_file.read(|state| state.has_lost_raft_state);
+        group.set_vote_guard(if has_lost_raft_state {
             VoteGuard::CollectingTerms
         } else {
             VoteGuard::Checking

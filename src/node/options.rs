@@ -28,7 +28,8 @@ pub struct NodeOptions {
     pub is_layout_commit_manual: Option<bool>,
     /// All other settings of this node.
     pub config: Config,
-    /// The token of a cluster to join. A node that is already in that cluster only probes the
-    /// token's addresses, to detect whether it is a clone of another node.
+    /// The token with which to join a cluster. A node that is already a member of that cluster does
+    /// not join again. It only probes the addresses in the token, to detect whether its own data is
+    /// a clone of another node's.
     pub join_token: Option<JoinToken>,
 }

@@ -32,6 +32,7 @@ impl AgreementVerdict {
     pub const ALL: [Self; 4] = [Self::Same, Self::Behind, Self::Differs, Self::Silent];
 }
 
+/// A part of a node's state that can differ from the other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "StatePart")]
@@ -209,12 +210,12 @@ mod tests {
     fn a_node_with_a_minority_digest_at_the_same_index_differs() {
         let comparisons =
             compare_nodes(&[Some(report(7, 1)), Some(report(7, 2)), Some(report(7, 1))]);
-        let differs_in: Vec<_> = comparisons
+        let differing_parts_by_node: Vec<_> = comparisons
             .iter()
             .map(|comparison| comparison.differing_parts.as_slice())
             .collect();
         assert_eq!(
-            differs_in,
+            differing_parts_by_node,
             [&[][..], &[Part::Control, Part::Layout], &[]],
             "the one that most do not agree with"
         );

@@ -34,8 +34,8 @@ pub enum Subject {
     Cluster,
     Node(NodeId),
     Partition(PartitionId),
-    /// An alarm defined by the app that is deployed to the cluster. The value is a hash of the
-    /// alarm's name.
+    /// The app that is deployed to the cluster. For an alarm that the app defines, the value is a
+    /// hash of the alarm's name. For an alarm about the app as a whole, it is 0.
     App(u32),
 }
 
@@ -237,8 +237,8 @@ pub struct Moment {
 }
 
 impl AlarmBoard {
-    /// Raises and clears alarms according to the current findings. A second call at the same moment
-    /// changes nothing.
+    /// Raises and clears alarms according to the current findings. Repeating a call with the same
+    /// arguments changes nothing.
     pub fn update(&mut self, findings: Vec<Finding>, now: Moment) {
         let Moment {
             monotonic_ms,
@@ -337,7 +337,8 @@ impl Alarm {
         }
     }
 
-    /// The key that merges duplicates of this alarm into one report, such as one SNMP trap.
+    /// The key for deduplicating notifications. Alarms with the same key are reported once, for
+    /// example in one SNMP trap.
     ///
     /// Some alarm codes usually have one cause that affects several nodes. For those codes, all
     /// nodes share one key, unless the alarm has a parent. Any other alarm uses [`Self::key`].
@@ -365,8 +366,8 @@ impl Alarm {
                 || is_same_cause(self.code, &self.facts, &other.facts))
     }
 
-    /// Whether the alarm lacks details. A gossiped alarm does, because gossip carries only its
-    /// code.
+    /// Whether the alarm's `facts` lack a digest of its cause. This is true of a gossiped alarm,
+    /// because gossip carries only the alarm's code.
     fn lacks_details(&self) -> bool {
         self.facts.digest.is_none()
     }
@@ -378,7 +379,7 @@ impl Alarm {
 
     /// The alarm among `active_alarms` that caused this one.
     fn parent(&self, active_alarms: &[Self]) -> Option<AlarmKey> {
-        let has_matching_subject = |other: &&Self| match (self.subject, other.subject) {
+        let is_not_about_another_node = |other: &&Self| match (self.subject, other.subject) {
             (Subject::Node(node), Subject::Node(other_node)) => node == other_node,
             (Subject::Cluster | Subject::Partition(_) | Subject::App(_), _) => true,
             (Subject::Node(_), Subject::Cluster | Subject::Partition(_) | Subject::App(_)) => true,
@@ -390,7 +391,7 @@ impl Alarm {
             .find_map(|cause_code| {
                 active_alarms
                     .iter()
-                    .filter(has_matching_subject)
+                    .filter(is_not_about_another_node)
                     .find(|other| other.code == *cause_code)
             })
             .map(Self::key)

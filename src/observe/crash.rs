@@ -581,9 +581,9 @@ impl Short {
     }
 }
 
-/// Redacts the setup code, the secret needed to create the first user. The node prints it to
+/// Redacts the setup code, the secret needed to create the first user. The node prints the code to
 /// standard error, so it can end up in a report's log, and reports are sent to the vendor. Stored
-/// reports are redacted on reading too, because older releases kept the code.
+/// reports are also redacted when they are read, because older releases did not redact them.
 fn redact_setup_code(log_line: &mut String) {
     if let Some((before, rest)) = log_line.split_once(" code=\"") {
         *log_line = format!(
@@ -656,7 +656,7 @@ pub fn fingerprint_frames(kind: Kind, backtrace: &[String]) -> impl Iterator<Ite
         if kind == Kind::App {
             frame.as_str()
         } else {
-            without_number_and_hash(frame)
+            without_frame_number_and_hash(frame)
         }
     })
 }
@@ -673,7 +673,7 @@ fn without_line_and_column(frame: &str) -> &str {
 }
 
 /// Removes a frame's number and its symbol hash, which differs between builds.
-fn without_number_and_hash(frame: &str) -> &str {
+fn without_frame_number_and_hash(frame: &str) -> &str {
     let frame = frame.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':' || c == ' ');
     match frame.rsplit_once("::h") {
         Some((name, hash))

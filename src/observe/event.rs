@@ -652,8 +652,8 @@ pub struct NumberedEvent {
     pub event: Event,
 }
 
-/// The most recent events, held in memory. It holds the last `RETAINED_EVENTS_MAX` events of any
-/// kind, and also the last `RETAINED_EVENTS_MAX` persistent events.
+/// The most recent events, held in memory: the last `RETAINED_EVENTS_MAX` events of any kind, and
+/// also the last `RETAINED_EVENTS_MAX` persistent events (those that are stored on disk).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecentEvents {
     last_seq: u64,

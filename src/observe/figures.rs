@@ -40,10 +40,13 @@ pub enum Figure {
     ClientErrorRate,
     /// 5xx responses per second.
     ServerErrorRate,
-    /// The median read latency. This variant and the next three are in microseconds.
+    /// The median read latency in microseconds.
     GetP50,
+    /// The 99th percentile of the read latency in microseconds.
     GetP99,
+    /// The median write latency in microseconds.
     PutP50,
+    /// The 99th percentile of the write latency in microseconds.
     PutP99,
     /// The 99th percentile of the journal's sync (fsync) duration, in milliseconds.
     SyncP99,

@@ -25,20 +25,26 @@ use ringfort_proto::resource::{CallerLabel, Resource, VISITORS_LABEL};
 
 // The values of `Series::activity` that the analysis treats specially. They are stored in histories
 // and matched by external programs, so they must not change.
+
+/// Client requests to the deployed app, under the path `/app/`.
 pub const APP_CALLS: &str = "calls of the app";
 pub const DELETES: &str = "deletes";
 pub const OTHER_REQUESTS: &str = "other requests for data";
 /// Requests in which a device deletes its presence entry, to announce that it is going offline.
 pub const PRESENCE_DELETES: &str = "sign-offs";
+/// Client requests that call a method of one of the app's stateful objects.
 pub const OBJECT_CALLS: &str = "calls of objects";
 pub const READS: &str = "reads";
 pub const WRITES: &str = "writes";
+/// Requests that add jobs to a queue.
 pub const JOB_PUTS: &str = "puts of jobs";
 pub const JOB_TAKES: &str = "takes of jobs";
 /// Requests in which queue workers report on their jobs.
 pub const JOB_REPORTS: &str = "reports of workers";
 pub const JOB_ATTEMPTS: &str = "tries of jobs";
+/// Jobs that are added to a queue, as counted by the queue itself.
 pub const NEW_JOBS: &str = "new jobs";
+/// Executions of the methods of the app's objects, as counted where the app's code runs.
 pub const METHOD_CALLS: &str = "method calls";
 /// Requests in which external programs poll for the next run of a scheduled task.
 pub const TASK_POLLS: &str = "requests for a run";

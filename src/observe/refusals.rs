@@ -21,11 +21,11 @@ pub mod recent;
 pub const GROUPS_MAX: usize = 256;
 /// The longest pause allowed within a streak of refusals. A longer pause always ends the streak.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
-/// A streak with many refusals ends once it has been quiet for three times its longest pause. That
-/// time is clamped between this minimum and `PAUSE_MS_MAX`.
+/// A streak with many refusals ends after a quiet period of three times its longest pause. This is
+/// the minimum quiet period, and `PAUSE_MS_MAX` is the maximum.
 const QUIET_MS_MIN: u64 = 15_000;
 /// The thresholds for a long streak, as `(refusal count, duration in milliseconds)`. A streak must
-/// reach both. A retrying program does that, but a person who mistypes does not.
+/// reach both. A program that keeps retrying reaches them, but a person who mistypes does not.
 const LONG_STREAK_THRESHOLDS: (u64, u64) = (20, 30_000);
 /// Like [`LONG_STREAK_THRESHOLDS`], for requests with a token that the cluster has issued. A
 /// single device that retries every 30 seconds reaches these thresholds.

@@ -167,9 +167,9 @@ pub struct RescueStep {
     pub command: &'static str,
 }
 
-const fn step(text: &'static str, command: &'static str) -> RescueStep {
+const fn step(instruction: &'static str, command: &'static str) -> RescueStep {
     RescueStep {
-        instruction: text,
+        instruction,
         command,
     }
 }
@@ -293,7 +293,7 @@ impl StartFailureCause {
             ROLL_BACK,
             START_AGAIN,
         ];
-        const BUG: &[RescueStep] = &[SEND_REPORT, ROLL_BACK, RUN_DOCTOR, START_AGAIN];
+        const PANIC_OR_SIGNAL: &[RescueStep] = &[SEND_REPORT, ROLL_BACK, RUN_DOCTOR, START_AGAIN];
         const HANG: &[RescueStep] = &[
             step(
                 "Look at the disk and at what else uses it: a disk that hangs makes everything wait.",
@@ -310,7 +310,7 @@ impl StartFailureCause {
             Self::DiskIo => DISK_IO,
             Self::TemporaryFailure => TEMPORARY_FAILURE,
             Self::OtherExitStatus | Self::Unknown => OTHER_EXIT_STATUS,
-            Self::Panic | Self::Signal => BUG,
+            Self::Panic | Self::Signal => PANIC_OR_SIGNAL,
             Self::Hang => HANG,
         }
     }

@@ -301,9 +301,9 @@ fn is_duplicate_report(timeline: &[LinkedEntry], index: usize, entry: &TimelineE
     let is_in_merge_window =
         entry.change_number > 0 || distance_ms(existing_entry) <= MERGE_WINDOW_MS;
 
-    // A node reports a presumed crash only at its next start, so the report may be a duplicate of a
-    // much older report by a peer. But if the node was up between the two reports, it has crashed
-    // twice.
+    // A node reports a presumed crash only at its next start, so the report may duplicate a much
+    // older report by a peer. The two reports describe different crashes if the node was up between
+    // them.
     let is_restart = |linked_entry: &LinkedEntry| {
         let is_start = matches!(
             linked_entry.entry.kind(),
@@ -313,12 +313,12 @@ fn is_duplicate_report(timeline: &[LinkedEntry], index: usize, entry: &TimelineE
             && linked_entry.entry.node == entry.node
             && distance_ms(linked_entry) > CAUSE_END_MARGIN_MS
     };
-    let is_latest_crash = || {
+    let is_same_crash = || {
         distance_ms(existing_entry) <= TIMELINE_CAUSE_WINDOW_MS
             && !timeline.iter().skip(index + 1).any(is_restart)
     };
 
-    (is_in_merge_window || entry.is_presumed_crash() && is_latest_crash())
+    (is_in_merge_window || entry.is_presumed_crash() && is_same_crash())
         && !existing_entry.reporters.contains(&entry.reporter)
         && existing_entry.entry.is_same_change(entry)
 }
@@ -331,13 +331,13 @@ struct CauseRule {
     requires_same_node: bool,
     /// The cause may also be reported after its effect. For example, a node reports its crash only
     /// after it has restarted. The search for such a cause ends shortly after the node is up again.
-    may_lag_until_up: bool,
-    /// The cause may also be reported up to `MERGE_WINDOW_MS` after its effect. Used for a node's
-    /// start or join.
+    may_be_reported_after_restart: bool,
+    /// The cause is a node's start or join, which may be reported up to `MERGE_WINDOW_MS` after its
+    /// effect.
     ///
     /// An earlier entry counts only if it follows the node's latest `MemberSuspect` or `MemberDown`
     /// entry, because a start before an outage does not explain why the node is up again.
-    may_lag_briefly: bool,
+    is_start_or_join: bool,
     /// If set, the cause must be reported after the effect, with at most this delay.
     report_delay_max_ms: Option<u64>,
 }
@@ -348,8 +348,8 @@ impl CauseRule {
             kind,
             code: None,
             requires_same_node: false,
-            may_lag_until_up: false,
-            may_lag_briefly: false,
+            may_be_reported_after_restart: false,
+            is_start_or_join: false,
             report_delay_max_ms: None,
         }
     }
@@ -365,7 +365,7 @@ impl CauseRule {
     /// peers can see that the node is up before the entry is written.
     fn start_or_join(kind: Kind) -> Self {
         Self {
-            may_lag_briefly: true,
+            is_start_or_join: true,
             ..Self::on_same_node(kind)
         }
     }
@@ -378,7 +378,7 @@ impl CauseRule {
     /// Matches a cause on the same node that may be reported after its effect.
     fn reported_late(kind: Kind) -> Self {
         Self {
-            may_lag_until_up: true,
+            may_be_reported_after_restart: true,
             ..Self::on_same_node(kind)
         }
     }
@@ -429,7 +429,7 @@ fn cause_has_ended(timeline: &[LinkedEntry], cause_index: usize, effect_index: u
         .get(effect_index)
         .map(|linked_entry| &linked_entry.entry);
     let effect_ms = effect.map_or(0, TimelineEntry::timestamp_ms);
-    let is_member_up = effect.is_some_and(|effect| effect.kind() == Some(Kind::MemberUp));
+    let is_effect_member_up = effect.is_some_and(|effect| effect.kind() == Some(Kind::MemberUp));
 
     // A cause that ended just before the effect still counts, because the effect may have begun
     // some seconds before it was recorded.
@@ -459,7 +459,7 @@ fn cause_has_ended(timeline: &[LinkedEntry], cause_index: usize, effect_index: u
         }),
         // A node's start explains only the first `MemberUp` entry about that node. A later one may
         // come from a restarted peer, which reports every node that it finds as up.
-        Some(Kind::NodeStarted) if is_member_up => {
+        Some(Kind::NodeStarted) if is_effect_member_up => {
             possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
         }
         Some(_) | None => false,
@@ -533,7 +533,7 @@ impl CauseRule {
                 || is_node_event(linked_entry, Kind::MemberSuspect)
         };
         let is_search_boundary =
-            |linked_entry: &&LinkedEntry| self.may_lag_briefly && is_node_failure(linked_entry);
+            |linked_entry: &&LinkedEntry| self.is_start_or_join && is_node_failure(linked_entry);
         let earlier_entries =
             timeline
                 .get(..index)?
@@ -551,14 +551,15 @@ impl CauseRule {
             .into_iter()
             .find(is_possible_cause)
             .map(|(_, linked_entry)| linked_entry);
-        if earlier_cause.is_some() || !(self.may_lag_until_up || self.may_lag_briefly) {
+        if earlier_cause.is_some() || !(self.may_be_reported_after_restart || self.is_start_or_join)
+        {
             return earlier_cause;
         }
 
         // Then search forwards, for a cause that was reported after its effect.
         let mut member_up_at_ms = None;
         let mut is_too_late = |linked_entry: &&LinkedEntry| {
-            if !self.may_lag_until_up {
+            if !self.may_be_reported_after_restart {
                 return distance_ms(linked_entry) > MERGE_WINDOW_MS;
             }
             // Keep searching for a short time after the node's `MemberUp` entry. Peers see that a

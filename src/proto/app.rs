@@ -62,8 +62,8 @@ pub struct App {
     /// [`DeployedVersion::jobs`].
     pub paused_jobs: BTreeSet<String>,
     pub alarms: BTreeMap<String, AppAlarmState>,
-    /// The public keys that an app manifest has added to fleets. Keys that an admin has added are
-    /// not listed. A rollback changes neither the fleets' keys nor this field.
+    /// The fingerprints of the public keys that app manifests have added to fleets. Keys that an
+    /// admin has added are not listed. A rollback changes neither the fleets' keys nor this field.
     pub fleet_keys: FleetKeys,
     pub servers: BTreeMap<String, Server>,
 }
@@ -75,9 +75,9 @@ pub struct AppStateV3 {
     /// Whether a restore from a backup has suspended the app. No code of the app runs until an
     /// admin starts it.
     pub is_suspended: bool,
-    /// The buckets that may receive app objects' pending writes, even if the active version does
-    /// not declare them. A write from `me.put` or `me.enqueue` is applied asynchronously, so a
-    /// version without its bucket may be active by then.
+    /// The buckets that the app's stored objects may write to, even if the active version does not
+    /// declare them. An object's `me.put` or `me.enqueue` is applied asynchronously, and by then a
+    /// version that lacks the target bucket may be active.
     pub writable_buckets: BTreeSet<String>,
 }
 
@@ -212,7 +212,7 @@ pub enum AppRequest {
     Log(BTreeMap<u64, u64>),
     /// Requests the call and failure counts of the app version that is active at `revision`.
     CallCounts { revision: u64 },
-    /// Requests the last failed call of this object.
+    /// Requests the last failed method call of one of the app's stored objects.
     LastObjectFailure { class: String, id: String },
 }
 

@@ -56,8 +56,8 @@ impl LastInvalidation {
         Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
     }
 
-    /// Whether the result was invalidated after `earlier` was read. A marker that has expired since
-    /// then does not count as a new invalidation.
+    /// Whether the result was invalidated after `earlier` was read. The mere expiry of a marker
+    /// does not count as an invalidation.
     pub fn is_newer_than(self, earlier: Self) -> bool {
         self != earlier && self != Self::default()
     }

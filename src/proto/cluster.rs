@@ -2,8 +2,10 @@
 //! and tombstone purging. The `cluster` crate drives them.
 
 pub mod address;
+// Decides how far to trust the wall clock when removing expired values.
 pub mod clock;
 pub mod durability;
+// Anti-entropy: finds and repairs differences between replicas.
 pub mod exchange;
 pub mod handoff;
 pub mod invite;
@@ -14,4 +16,5 @@ pub mod purge;
 pub mod redirect;
 pub mod ring;
 pub mod summary;
+// Derives the cluster's time from the nodes' wall clocks.
 pub mod time;

@@ -467,8 +467,9 @@ impl Applied {
     }
 }
 
-/// Precedes the list of buckets and key prefixes that a token is restricted to, in older audit
-/// texts only. Newer texts put those names in curly quotes instead of backticks.
+/// In older audit texts, this marker precedes the list of buckets and key prefixes to which a token
+/// is limited. Support bundles use it to find and redact that list. Newer texts do not contain the
+/// marker, because they put the names in curly quotes instead of backticks.
 pub const TOKEN_AREAS_MARKER: &str = ", only in `";
 
 impl State {
@@ -554,7 +555,7 @@ impl State {
             Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
             Command::AddCacheInvalidationBucket => Ok(self.add_cache_invalidations_bucket()),
             Command::App(command) => self.apply_to_app(command),
-            Command::Restore(command) => self.apply_to_restores(command),
+            Command::Restore(command) => self.apply_restore_command(command),
             Command::BackupChain(command) => self.apply_to_chains(command),
             Command::Hub(command) => Ok(self.apply_hub_command(command)),
             Command::Trust(command) => self.apply_to_trust(command),

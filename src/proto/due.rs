@@ -41,7 +41,7 @@ pub fn should_handle(due_ms: u64, now_ms: u64, is_primary: bool) -> bool {
         .is_some_and(|overdue_ms| is_primary || overdue_ms >= TAKE_OVER_AFTER_MS)
 }
 
-/// Tracks the due time at which the next search starts. Most searches can then skip the earlier
+/// The lower bound of the next search's range of due times. It lets most searches skip the earlier
 /// index entries, which are mostly tombstones and slow to scan.
 #[derive(Debug, Default)]
 pub struct Cursor {

@@ -347,8 +347,8 @@ impl HubState {
     }
 }
 
-/// Whether two times are less than 24 hours apart, in either direction. Without the limit on future
-/// times, an entry that a wrong clock dated far ahead would count towards the daily limits until
+/// Whether two times are less than 24 hours apart, in either order. If all future times counted as
+/// recent, an entry dated far ahead by a wrong clock would count towards the daily limits until
 /// that date.
 fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
     at_ms.abs_diff(now_ms) < DAY_MS

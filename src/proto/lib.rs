@@ -19,6 +19,7 @@
 pub mod access;
 pub mod alarm_code;
 pub mod app;
+// The result of a successful command on the Raft-replicated state.
 pub mod applied;
 pub mod cache;
 pub mod change_log;
@@ -26,27 +27,35 @@ pub mod cluster;
 pub mod control;
 pub mod diagnostics;
 pub mod documents;
+// Schedules work on stored rows by their due times.
 pub mod due;
 pub mod files;
+// What a cluster stores about its software vendor's server.
 pub mod hub;
 pub mod kv;
+// The versions of the stored and wire formats.
 pub mod level;
 pub mod message;
 pub mod migrate;
+// Deliberate bugs, which prove that the simulator detects violations.
 pub mod mutant;
 pub mod paxos;
 pub mod presence;
 pub mod privacy;
 pub mod queue;
 pub mod refusal;
+// The lock service.
 pub mod register;
 pub mod release_file;
 pub mod resource;
 pub mod restore_marker;
+// A placeholder for obsolete message variants.
 pub mod retired;
 pub mod secret;
 pub mod sink_id;
+// The link to a second cluster that shares buckets with this one.
 pub mod site;
+// Scheduled file imports.
 pub mod sources;
 pub mod tasks;
 pub mod typed_time;

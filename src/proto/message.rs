@@ -121,6 +121,7 @@ pub enum Request {
         /// number, so that the sender can ignore responses about an earlier version.
         round: u32,
     },
+    /// Like every `Retired` variant, this is no longer sent. It preserves the later indexes.
     Retired1(Retired),
     /// Requests the owner's copy of this key.
     Object {
@@ -273,11 +274,13 @@ pub enum SnapshotRequest {
     Freeze,
     /// Acknowledge writes again. Refused if the freeze has already timed out.
     Resume,
+    /// Read rows from the snapshot.
     Rows(Box<rows::RowsRequest>),
     /// Keep the snapshot from timing out.
     KeepAlive,
     /// Discard the snapshot.
     Discard,
+    /// Read from the snapshot for an incremental backup.
     Increment(Box<IncrementRequest>),
 }
 
@@ -380,7 +383,7 @@ pub enum Response {
     /// One result for each entry of [`Request::Merges`], in the same order.
     Merged(Vec<MergeResult>),
     Changes(Box<FeedPage>),
-    /// Whether the lease was free.
+    /// Whether the lease that `Request::Lease` names was free.
     Lease(bool),
     Sink(Box<SinkResponse>),
     /// One response for each entry of [`Request::Paxos`], in the same order.
@@ -392,6 +395,7 @@ pub enum Response {
     CallResult(Box<ObjectResponse>),
     Queue(Box<QueueResponse>),
     MerkleTrees(Vec<BucketTree>),
+    /// The response to a request for an incremental backup.
     Increment(Box<IncrementResponse>),
 }
 

@@ -67,8 +67,8 @@ pub enum Mutant {
     /// The lease of a task attempt is renewed while the command that revokes the attempt is in
     /// flight.
     RenewARevokedAttempt,
-    /// A task's lease counts from the current time, instead of from the leader's last confirmation
-    /// by a majority.
+    /// A task's lease is measured from the current time, instead of from when a majority last
+    /// confirmed the Raft leader.
     LeaseWithoutAMajority,
     /// A watch notifies clients of a value that one owner holds, before a quorum has that value.
     NotifyBeforeQuorum,
@@ -158,8 +158,8 @@ pub enum Mutant {
     ClearPutsEarly,
     /// An object's timer is cleared although its `wake` method has thrown.
     LoseAFailedTimer,
-    /// An object with undelivered puts refuses every call, even a call that would unblock their
-    /// delivery.
+    /// An object with undelivered puts (writes to buckets and queues) refuses every call, even a
+    /// call that would unblock their delivery.
     BacklogRefusesEveryCall,
     /// A repeated call of an object runs again despite its idempotency key.
     IgnoreIdempotencyKey,
@@ -194,7 +194,7 @@ pub enum Mutant {
     MergeOnlyListedCopies,
     /// An incremental backup merges the copy of a node that does not count towards the read quorum.
     MergeAnUnsyncedCopy,
-    /// An incremental backup omits a key whenever some owner's copy is unchanged.
+    /// An incremental backup omits a changed key if any one owner's copy of it is unchanged.
     SkipAnyUnlistedKey,
     /// A backup's cursor advances past a write that is on too few owners, so that a later read
     /// quorum may miss it.

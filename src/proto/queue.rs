@@ -31,7 +31,8 @@ use crate::kv::index::Definition;
 pub const JOB_BYTES_MAX: usize = 64 << 10;
 pub const GROUP_NAME_BYTES_MAX: usize = 256;
 /// The most live (not dead) jobs in one group. The limit is small because each step rewrites the
-/// whole group. A put by a running job may exceed it in some cases; see `step::Reserve`.
+/// whole group. A running job that enqueues more jobs may exceed the limit in some cases; see
+/// `step::Reserve`.
 pub const GROUP_JOBS_MAX: usize = 256;
 pub const GROUP_BYTES_MAX: usize = 256 << 10;
 /// The most dead jobs that stay in their group's row. They may take up [`GROUP_BYTES_MAX`] bytes in
@@ -42,8 +43,11 @@ pub const ERROR_BYTES_MAX: usize = 1024;
 /// The key prefix of jobs that have no group.
 pub const UNGROUPED_PREFIX: char = '~';
 
-/// Names of indexed row fields. Each index has the name of its field.
+/// The row field that holds the earliest time at which a worker may take the row's first job. Its
+/// index has the same name.
 pub const READY_FIELD: &str = "ready";
+/// The row field that holds the time at which the row's most recent dead job died. Its index has
+/// the same name.
 pub const DIED_FIELD: &str = "died";
 
 /// The fixed set of indexes that every queue has.

@@ -40,9 +40,9 @@ pub fn refused_states_bucket(register_id: BucketId) -> String {
 /// backup.
 ///
 /// The floor must exceed every token issued since the backup, including those issued after an
-/// earlier restore of the same backup. The current Unix time in microseconds does, because it grows
-/// faster than tokens are issued. It is also below 2^53, so JavaScript represents the tokens
-/// exactly.
+/// earlier restore of the same backup. The current Unix time in microseconds is such a floor,
+/// because it grows faster than tokens are issued. It is also below 2^53, so JavaScript represents
+/// the tokens exactly.
 pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
     saved_floor.max(wall_ms.saturating_mul(1000))
 }

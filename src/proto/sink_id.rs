@@ -1,5 +1,5 @@
-//! The id of a sink: an external receiver of a bucket's changes. Both the change log and Paxos
-//! operations store this id.
+//! Identifies a sink's subscription to a bucket. A sink is an external receiver of the bucket's
+//! changes. Both the change log and Paxos operations store this id.
 
 use serde::{Deserialize, Serialize};
 

@@ -172,7 +172,8 @@ pub enum SiteCommand {
     Invite(Invite),
     Link {
         link: Box<Link>,
-        /// The other site's buckets. Buckets that this site lacks are created.
+        /// The other site's bucket definitions. A linked bucket that this site lacks is created
+        /// from this map.
         remote_buckets: BTreeMap<String, Definition>,
         /// The hash of the invite that this command consumes. Set only on the site that issued the
         /// invite.

@@ -23,8 +23,8 @@ use ringfort_base::limits::{
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
 
-/// The limit on concurrent event streams, which allows a few for each operator's programs. The
-/// console's live streams have a separate pool, so that neither kind starves the other.
+/// The limit on concurrent event streams. Operators' programs open these streams, and need only a
+/// few. The console's live streams have a separate pool, so that neither kind starves the other.
 pub const EVENT_STREAMS_MAX: usize = 64;
 /// The limit on concurrent log searches. Each reads the disk and briefly uses a CPU core.
 const LOG_SEARCHES_MAX: usize = 4;
@@ -282,7 +282,7 @@ impl Permits {
                 REQUEST_WAIT_MAX
             };
             let Ok(permit) = wait_for_permit(&share.request_slots, wait_max).await else {
-                return Err(share.refuse_queued_request());
+                return Err(share.queue_timeout_error());
             };
             share_permit = Some(permit);
         }

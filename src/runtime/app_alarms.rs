@@ -11,8 +11,8 @@ use ringfort_observe::alarm::Subject;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarm {
     pub name: String,
-    /// The class of the stateful app objects that have raised the alarm, or `None` for a
-    /// cluster-wide alarm.
+    /// The class of the app objects (stateful instances of the app's classes) that have raised the
+    /// alarm. `None` for a cluster-wide alarm, which belongs to no object.
     pub class: Option<String>,
     pub text: String,
     /// What an operator should do about the alarm.

@@ -143,8 +143,8 @@ impl Caller {
             .map(|key| Credential::Session(key, Arc::clone(&self.scopes)))
     }
 
-    /// Returns this caller as the admin who issues an invite or a link. Fails if the caller is no
-    /// longer an admin in `state`.
+    /// Returns this caller as the issuer of an invite or a link, which must be an admin. Fails if
+    /// the caller is no longer an admin in `state`.
     pub fn as_issuing_admin(&self, state: &State) -> Result<IssuingAdmin, NodeError> {
         let now_ms = WallTime::now().as_millis();
         let is_credential_valid = self
@@ -263,9 +263,9 @@ impl Caller {
         self.may(need) && self.may_access(need, bucket, AccessTarget::Key(key.as_bytes()))
     }
 
-    /// Whether this caller may access anything in a bucket, and so may see its definition. Always
-    /// false for a device, because its rules are not consulted.
-    pub fn may_access_any_key(&self, bucket: &str) -> bool {
+    /// Whether this caller may access at least a part of a bucket, and so may see the bucket's
+    /// definition. Always false for a device: this function does not check a device's rules.
+    pub fn may_access_some_key(&self, bucket: &str) -> bool {
         !self.has_restricted_access() || self.allowed_areas.iter().any(|area| area.bucket == bucket)
     }
 

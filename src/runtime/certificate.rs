@@ -46,6 +46,7 @@ pub struct CertificateView {
 }
 
 impl CertificateView {
+    /// Whether the cluster's own certificate authority has issued the certificate.
     pub fn is_own(&self) -> bool {
         self.origin == CertificateOrigin::Own
     }
@@ -139,7 +140,8 @@ impl Authority {
     }
 }
 
-/// SHA-256 of a certificate in groups that can be read aloud: `sha256:9f86:d081:…`.
+/// The SHA-256 hash of a certificate, split into groups of hex digits so that it is easy to read
+/// aloud: `sha256:9f86:d081:…`.
 pub fn fingerprint(der: &[u8]) -> String {
     format_fingerprint(&Sha256::digest(der))
 }

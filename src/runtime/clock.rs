@@ -112,10 +112,10 @@ impl WallClock {
     }
 }
 
-fn read_clocks(boot_id: u64) -> ClockReading {
+fn read_clocks(boot_id_hash: u64) -> ClockReading {
     let (since_boot_ms, wall_time) = drill::age::read_clocks();
     ClockReading {
-        boot_id,
+        boot_id: boot_id_hash,
         monotonic_ms: since_boot_ms,
         wall_ms: wall_time.as_millis(),
     }

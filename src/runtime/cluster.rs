@@ -263,16 +263,17 @@ impl Cluster {
             return Box::pin(std::future::ready(Err(NoResponse::NotSent)));
         };
 
-        // Prefix the request with this node's Raft log position, so that the receiver can detect a
-        // forked log. The position is the current one, so it covers every log entry on which the
-        // request was based.
+        // Prefix the request with a `HistoryMark` (this node's position in the Raft log), so that
+        // the receiver can detect that their logs have diverged. The mark is taken now, after the
+        // request was built, so it covers every log entry that the request depends on.
         let view = self.control.view();
-        let body_with_history = HistoryMark::of(&view.state.sections.history, view.required_index)
-            .map(|mark| mark.prepend_to(body.as_ref()));
+        let body_with_history_mark =
+            HistoryMark::of(&view.state.sections.history, view.required_index)
+                .map(|mark| mark.prepend_to(body.as_ref()));
         let pending_response = transport.send_request(
             to,
             lane,
-            body_with_history.as_deref().unwrap_or(body.as_ref()),
+            body_with_history_mark.as_deref().unwrap_or(body.as_ref()),
             timeout,
         );
 
@@ -407,8 +408,9 @@ impl Cluster {
         Arc::clone(&self.peer_status.borrow())
     }
 
-    /// Whether a peer's release is too old to apply the Raft log. Such a peer misses changes to the
-    /// metadata, so it checks requests against outdated tokens and buckets.
+    /// Whether a peer runs a release that is too old to apply the entries of the Raft log. Such a
+    /// peer misses changes to the metadata, so it checks requests against outdated tokens and
+    /// buckets.
     pub fn runs_unsupported_release(&self, node: NodeId) -> bool {
         self.peer_status.borrow().get(&node).is_some_and(|peer| {
             peer.reason == ringfort_proto::cluster::member::view::StatusReason::Unsupported

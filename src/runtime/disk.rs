@@ -23,7 +23,7 @@ const CHUNKS_PER_WRITE: usize = 16;
 #[derive(Debug, Clone, Default)]
 pub struct DiskHealth {
     pub space: Option<Space>,
-    /// The former path of a directory of this node that has disappeared.
+    /// The path of one of this node's directories, if that directory has disappeared.
     pub missing_directory: Option<String>,
     /// A file that has disappeared although the next start needs it.
     pub missing_file: Option<LostFile>,
@@ -69,7 +69,7 @@ impl DataDisk {
 
     /// Fails if new data must be refused: free bytes or inodes are below the reserve, or a
     /// directory or journal file of this node has disappeared.
-    pub fn check_space(&self) -> Result<(), NodeError> {
+    pub fn check_accepts_writes(&self) -> Result<(), NodeError> {
         let health = self.health();
         if health.would_lose_writes() {
             return Err(NodeError::FilesGone);
@@ -137,7 +137,7 @@ impl DataDisk {
                 chunks.push(chunk.map_err(upload_error)?);
             }
 
-            self.check_space()?;
+            self.check_accepts_writes()?;
             let write_chunks = worker::run_blocking_io(task_name, move || {
                 chunks.iter().try_for_each(|chunk| file.write_all(chunk))?;
                 Ok(file)

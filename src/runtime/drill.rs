@@ -37,8 +37,8 @@ const STORM_BATCH_LINES: u32 = 1000;
 /// Starts to poll the drill file, if the environment names one. A missing file injects nothing. The
 /// file's keywords are separated by whitespace:
 ///
-/// - `control`, `gossip`, `requests` and `bulk` disconnect the lane (multiplexed channel) of that
-///   name from all other nodes.
+/// - `control`, `gossip`, `requests` and `bulk` cut the lane of that name to all other nodes. A
+///   lane is the connection for one class of traffic.
 /// - `loss=50` drops half of the incoming messages.
 /// - `storm=1000` logs that many lines a second.
 /// - `clock=32400` moves the wall clock ahead by that many seconds.
@@ -71,13 +71,16 @@ async fn poll_drill_file(peers: Peers, node: NodeId, path: PathBuf) {
     loop {
         let text = read_drill_file(&path);
         failure_trigger.trigger_new(&text);
-        let text = keywords_for(node, &text);
-        spare::apply_keywords(&text);
-        age::set_clock_offsets(number_after(&text, "age="), number_after(&text, "clock="));
-        let lines_per_s = number_after(&text, "storm=");
+        let keywords = keywords_for(node, &text);
+        spare::apply_keywords(&keywords);
+        age::set_clock_offsets(
+            number_after(&keywords, "age="),
+            number_after(&keywords, "clock="),
+        );
+        let lines_per_s = number_after(&keywords, "storm=");
         let storm_task = tokio::task::spawn_blocking(move || log_storm(lines_per_s));
-        let lanes_to_cut = named_lanes(&text);
-        let loss_percent: u8 = number_after(&text, "loss=");
+        let lanes_to_cut = named_lanes(&keywords);
+        let loss_percent: u8 = number_after(&keywords, "loss=");
 
         if loss_percent != applied_loss_percent {
             tracing::warn!(
@@ -102,7 +105,7 @@ async fn poll_drill_file(peers: Peers, node: NodeId, path: PathBuf) {
         cut_lanes = lanes_to_cut;
 
         tokio::time::sleep(FAULT_FILE_POLL_INTERVAL).await;
-        let _ended = storm_task.await;
+        let _join_result = storm_task.await;
     }
 }
 
@@ -128,8 +131,8 @@ fn named_lanes(text: &str) -> BTreeSet<&'static str> {
         .collect()
 }
 
-/// Logs at this rate for a tenth of a second. The lines come from several call sites, as on a
-/// failing node.
+/// Logs `lines_per_s` lines a second, for a tenth of a second. The lines come from several call
+/// sites, as on a failing node.
 fn log_storm(lines_per_s: u32) {
     let started_at = time::mono();
     for line in 0..lines_per_s / 10 {

@@ -1,5 +1,5 @@
-//! [`NodeError`] explains why a node refuses a request. Two errors get separate variants if callers
-//! must react to them differently. Most messages state whether anything was changed.
+//! [`NodeError`] explains why a node refuses a request. Errors that callers must handle differently
+//! have separate variants. Most messages state whether anything was changed.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -82,7 +82,8 @@ pub enum NodeError {
         named.join(". ")
     )]
     RestoreIncomplete { count: u64, named: Vec<String> },
-    /// The text names the required rights, and the rights that the caller has.
+    /// The caller lacks a permission. The text lists the required permissions and those that the
+    /// caller has.
     #[error("{0}")]
     Forbidden(String),
     #[error("{0}; nothing was changed")]
@@ -169,7 +170,7 @@ pub enum NodeError {
         /// The time since the last contact. `None` if there was none since the start.
         age: Option<Duration>,
     },
-    /// The Raft group could lose its majority through this change.
+    /// The requested membership change could leave the Raft group without a majority of its voters.
     #[error("{0}")]
     TooFewVoters(String),
     /// A node cannot be removed while it is up. Use `ringfort leave`, which first copies the node's
@@ -272,7 +273,8 @@ pub enum NodeError {
     /// The operation cannot be done as requested (HTTP 422). The text says why.
     #[error("{0}")]
     Unprocessable(String),
-    /// The restore of several buckets failed after it had completed some.
+    /// A restore of several buckets failed partway. `restored` lists the completed buckets, with
+    /// notes on how to undo their restores.
     #[error("the restore is complete for {restored}; the next bucket failed: {source}")]
     RestoreStoppedAfter {
         restored: String,
@@ -418,7 +420,7 @@ fn describe_may_return(name: &str, reason: MayReturnReason) -> String {
     }
 }
 
-/// How a node that is down leaves the cluster.
+/// Whether a node that is down is removed from the cluster, or replaced by another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetirementKind {
     Removal,

@@ -49,8 +49,8 @@ pub struct HubClient {
 
 /// Why a request to the hub has failed.
 ///
-/// The `ignored` fields name a cluster-wide proxy or CA setting that the request did not use,
-/// because it could have exposed the token in `hub_url`.
+/// An `ignored` field names a cluster-wide proxy or CA setting that the client ignored for the
+/// request. A cluster admin could otherwise use that setting to intercept the token in `hub_url`.
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
     #[error("{}", describe_failure(&format!("{address}: {cause}"), *ignored))]

@@ -85,9 +85,9 @@ impl<'t> Outcome<'t> {
         }
     }
 
-    /// Hashes the labels. For speed, `activity` is hashed by address. Equal strings at different
-    /// addresses thus produce two rows for one series. The diagnostics subsystem adds such rows up
-    /// when it collects them.
+    /// Hashes all labels except `resource_kind`. For speed, `activity` is hashed by address. Equal
+    /// strings at different addresses thus produce two rows for one series. The diagnostics
+    /// subsystem adds such rows up when it collects them.
     fn hash(&self, seed: u64) -> u64 {
         let seed = seed ^ self.activity.as_ptr().addr() as u64;
         let seed = xxh3_64_with_seed(self.result.name().as_bytes(), seed);

@@ -1,15 +1,15 @@
-//! Limits on the resources that clients can occupy, such as request slots and body memory. The
-//! module `admission` enforces them for the whole node, and the module `share` gives each caller a
-//! part of them.
+//! Limits on the resources that clients can occupy, such as concurrent requests and memory for
+//! request bodies. The module `admission` enforces the limits for the whole node, and the module
+//! `share` divides them among the callers.
 
 /// The maximum number of requests that run at once. Further requests are queued.
 pub const REQUESTS_MAX: usize = 1024;
 /// The size of the request queue. Further requests get a 503 at once, because they would time out
 /// in a longer queue.
 pub(crate) const QUEUED_REQUESTS_MAX: usize = 10_000;
-/// The limit on the total memory of all request bodies of up to `SMALL_BODY_BYTES_MAX`.
+/// The total memory for small request bodies, which have at most `SMALL_BODY_BYTES_MAX` each.
 pub(crate) const SMALL_BODY_BYTES_IN_FLIGHT_MAX: usize = 32 * 1024 * 1024;
-/// The limit on the total memory of all other request bodies.
+/// The total memory for all larger request bodies.
 pub(crate) const LARGE_BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 
 /// The maximum number of concurrent file uploads. Each uses about 256 KiB of memory.

@@ -38,7 +38,7 @@ use ringfort_base::shared::Shared;
 use ringfort_config::Config;
 use ringfort_config::age_key::AgeKey;
 use ringfort_config::disk_share::DiskShare;
-use ringfort_config::shared::{DEFAULT_BACKUP_DIR, short};
+use ringfort_config::shared::{DEFAULT_BACKUP_DIR, format_for_display};
 use ringfort_proto::control::settings::{self, MAIL_PASSWORD};
 use ringfort_proto::kv::backup::Schedule;
 
@@ -122,9 +122,9 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The settings as configured, including the server addresses that are disabled on a restored
-    /// copy. Use the result only for display, for signing in and for reading backups, all of which
-    /// must work on a copy.
+    /// Returns the settings as configured, including the server addresses that are disabled on a
+    /// restored copy. Use the result only for display, for signing in and for reading backups, all
+    /// of which must work on a restored copy.
     pub fn configured(&self) -> &Self {
         self.after_promotion.as_deref().unwrap_or(self)
     }
@@ -353,8 +353,9 @@ fn compute_settings(
 ) -> Settings {
     let config = machine.effective.with_cluster_settings(cluster_settings);
     let vendor_server = |key, url: String| {
-        // A URL in the machine's own file may contain a secret. Ignore a cluster-wide proxy or CA
-        // setting if an admin could use it to intercept that secret.
+        // A URL in the machine's own file may contain a secret, which the cluster's admins must not
+        // learn. For such a URL, ignore a cluster-wide proxy or CA setting that could intercept the
+        // secret.
         let is_from_machine_file = !config.is_set_by_cluster(key);
         let is_ignored = |proxy_or_ca_key: &&str| {
             is_from_machine_file
@@ -384,15 +385,17 @@ fn compute_settings(
         .zip(last_read.rows())
         .map(|(row, last_read_row)| ConfigEntry {
             key: row.key.to_owned(),
-            value: short(row.value),
+            value: format_for_display(row.value),
             source: row.source.to_string(),
-            pending: (last_read_row.value != row.value).then(|| short(last_read_row.value)),
+            pending: (last_read_row.value != row.value)
+                .then(|| format_for_display(last_read_row.value)),
             live: row.is_reloadable,
             help: row.help.to_owned(),
         });
 
-    // A relative `backup_dir` in the cluster's settings starts at the data directory. In the
-    // machine's file it starts at the working directory, for backward compatibility.
+    // A relative `backup_dir` is resolved against the data directory if it comes from the cluster's
+    // settings. If it comes from the machine's file, it is resolved against the working directory,
+    // for backward compatibility.
     let base_dir = if config.is_set_by_cluster("backup_dir") {
         data_dir
     } else {
@@ -457,8 +460,8 @@ fn compute_settings(
     }
 }
 
-/// The inputs that trigger an update: the cluster's settings, and whether the cluster is a restored
-/// copy.
+/// The cluster's settings, and whether the cluster is a restored copy. The effective settings are
+/// recomputed when either changes.
 type SettingsInputs = (Shared<ringfort_proto::control::settings::Settings>, bool);
 
 /// The background task that publishes new effective settings whenever the cluster's settings

@@ -97,7 +97,7 @@ impl Pool {
     }
 }
 
-/// The size of each [`Pool`] in one type of share.
+/// How much of each [`Pool`] one type of owner may use.
 struct ShareLimits {
     requests: usize,
     /// Requests that may run at once.
@@ -160,8 +160,8 @@ impl ShareLimits {
     fn of_all_visitors(connections_max: usize, node_waits_max: usize) -> Self {
         Self {
             requests: REQUESTS_MAX.min(connections_max.div_ceil(4)),
-            // Unused. A visitor's request counts as running only until its app call is queued, so
-            // no combined limit is needed.
+            // This value is unused. Visitors need no combined limit on running requests, because a
+            // visitor's request stops counting as running once its app call is queued.
             running_requests: 0,
             waits: node_waits_max.div_ceil(4),
             watches: 16,
@@ -382,13 +382,13 @@ impl Share {
 
     fn try_acquire(&self, pool: Pool, amount: usize) -> Result<(), NodeError> {
         let limit = self.table.limits(self.owner).limit_of(pool);
-        let add_within_limit = |usage: usize| {
+        let add_if_within_limit = |usage: usize| {
             let sum = usage + amount;
             (sum <= limit).then_some(sum)
         };
 
         let usage = self.usage(pool);
-        match usage.try_update(Ordering::Relaxed, Ordering::Relaxed, add_within_limit) {
+        match usage.try_update(Ordering::Relaxed, Ordering::Relaxed, add_if_within_limit) {
             Ok(_) => Ok(()),
             Err(_) => Err(self.refusal_error(&pool.describe_limit(limit))),
         }
@@ -433,7 +433,8 @@ impl Share {
         }
     }
 
-    pub(crate) fn refuse_queued_request(&self) -> NodeError {
+    /// Counts a refusal and returns the error for a request that timed out on `request_slots`.
+    pub(crate) fn queue_timeout_error(&self) -> NodeError {
         self.refusal_error(&format!(
             "{} requests at work",
             self.table.limits(self.owner).running_requests
@@ -508,8 +509,8 @@ impl Share {
         self.charge_quota((bytes + WRITE_OVERHEAD_BYTES) as u64)
     }
 
-    /// Charges additional bytes of an admitted write to the write quota. Fails if the quota is used
-    /// up.
+    /// Charges `bytes` to the write quota, without adding `WRITE_OVERHEAD_BYTES`. Use it for the
+    /// further bytes of a write that is already admitted. Fails if the quota is used up.
     pub fn charge_quota(self: &Arc<Self>, bytes: u64) -> Result<(), NodeError> {
         let mut limiters = self.limiters.lock();
         let bytes_per_hour = limiters.bytes_per_hour;

@@ -78,8 +78,8 @@ fn with_prefix(prefix: u64, hash: u64) -> u64 {
 }
 
 /// Whether `owner_id` belongs to a user or a visitor. An owner id is the number in a
-/// [`ShareOwner`], plus 1 to make it non-zero. As with `is_visitor_id`, a device can be a false
-/// positive.
+/// [`ShareOwner`], plus 1 to make it non-zero. Also returns true for the rare device whose hash
+/// happens to begin with `USER_PREFIX` or `VISITOR_PREFIX`.
 pub fn is_user_or_visitor_id(owner_id: u64) -> bool {
     [USER_PREFIX, VISITOR_PREFIX].contains(&(owner_id.saturating_sub(1) >> HASH_BITS))
 }

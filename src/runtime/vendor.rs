@@ -40,6 +40,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The timeout for each step of a request: connecting, receiving the response headers, and
 /// receiving a body chunk. The wait for the headers is extended by the time allowed for the upload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The slowest upload rate that is assumed when computing the time allowed for an upload.
 const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
 const REDIRECTS_MAX: usize = 10;
 /// The size limit of the release list, enough for thousands of releases.
@@ -68,9 +69,9 @@ pub struct VendorServer {
     /// The CA certificates that verify the server, as PEM text or a file path. `None` uses the
     /// system's trust store.
     pub ca_certificates: Option<String>,
-    /// The name of the cluster-wide proxy or CA setting that is ignored for this server, if any. If
-    /// `url` comes from the machine's own configuration and contains a secret, a cluster admin
-    /// could otherwise use that setting to intercept the secret.
+    /// The name of the cluster-wide proxy or CA setting that is ignored for this server, if any. It
+    /// is ignored when `url` comes from the machine's own configuration and contains a secret,
+    /// because a cluster admin could use the setting to intercept that secret.
     pub ignored_setting: Option<&'static str>,
 }
 
@@ -262,8 +263,8 @@ impl VendorServer {
         )))
     }
 
-    /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
-    /// appended to its path. Does blocking I/O.
+    /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets
+    /// `file_name` appended to its path. Does blocking I/O.
     pub fn upload(&self, file_name: &str, bytes: &[u8]) -> Result<(), VendorError> {
         // A URL is presigned for one file if it has a query and its path does not end with a slash.
         // Such a URL must stay unchanged, because S3 and Azure include the path in the signature.
@@ -378,10 +379,10 @@ impl VendorServer {
         }
 
         let stream = self.connect(&endpoint, deadline)?;
-        let upload_time =
+        let upload_timeout =
             Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_S_MIN).min(TRANSFER_TIMEOUT);
         block_on(
-            cap_timeout(RESPONSE_TIMEOUT + upload_time, deadline),
+            cap_timeout(RESPONSE_TIMEOUT + upload_timeout, deadline),
             endpoint.request(stream, method, &headers, body),
         )
     }

@@ -122,7 +122,7 @@ where
         let mut restart_limiter = RestartLimiter::default();
         while let Err(panic) = CatchPanic::new(create_task()).await {
             let panic_message = tasks::panic_message(panic.as_ref());
-            stats.record_failure(&panic_message);
+            stats.record_panic(&panic_message);
             match restart_limiter.record_failure(Uptime::now().as_millis()) {
                 RestartVerdict::RestartAfter(delay) => {
                     tracing::error!(

@@ -163,7 +163,8 @@ impl CrashReportDir {
         self.sorted_ids(UNDELIVERED_EXTENSION).unwrap_or_default()
     }
 
-    /// Fails with `InvalidData` if the file is damaged.
+    /// Reads a report, or returns `None` if it is not stored. Fails with `InvalidData` if the file
+    /// is damaged.
     pub fn read(&self, id: &CrashId) -> io::Result<Option<Report>> {
         let file = match fs::File::open(self.path(id, REPORT_EXTENSION)) {
             Ok(file) => file,

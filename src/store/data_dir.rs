@@ -16,10 +16,14 @@ pub enum DataDirError {
     )]
     InUse { path: PathBuf },
     #[error(
-        "{path} belongs to user {owner}, not to user {me} who runs this; nothing was changed; run as its owner, or \
+        "{path} belongs to user {owner}, not to user {process_uid} who runs this; nothing was changed; run as its owner, or \
          with a directory of your own in --data"
     )]
-    WrongOwner { path: PathBuf, owner: u32, me: u32 },
+    WrongOwner {
+        path: PathBuf,
+        owner: u32,
+        process_uid: u32,
+    },
     #[error("{path}: {source}; nothing was changed")]
     Io { path: PathBuf, source: io::Error },
 }
@@ -163,7 +167,7 @@ pub fn refuse_root_in_foreign_dir(dir: &Path) -> Result<(), DataDirError> {
             return Err(DataDirError::WrongOwner {
                 path,
                 owner: foreign_metadata.uid(),
-                me: 0,
+                process_uid: 0,
             });
         }
     }
@@ -191,7 +195,7 @@ fn restrict_to_owner(dir: &Path, process_uid: u32) -> Result<(), DataDirError> {
         return Err(DataDirError::WrongOwner {
             path: dir.to_owned(),
             owner: metadata.uid(),
-            me: process_uid,
+            process_uid,
         });
     }
     fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).map_err(io_error)
@@ -313,8 +317,8 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
         .create(path)
 }
 
-/// Returns `path` with the extension `.lost-N`, where N is the lowest number that gives an unused
-/// path.
+/// Returns a path for quarantining a damaged file or directory: `path` with the extension
+/// `.lost-N`, where N is the lowest unused number.
 pub fn unused_lost_path(path: &Path) -> PathBuf {
     let numbered_path = |n: u32| path.with_extension(format!("lost-{n}"));
     (1..)
@@ -323,7 +327,7 @@ pub fn unused_lost_path(path: &Path) -> PathBuf {
         .unwrap_or_else(|| numbered_path(0))
 }
 
-/// Renames a file or directory to an unused `.lost-N` name, and returns that name.
+/// Quarantines a file or directory by renaming it to an unused `.lost-N` path. Returns that path.
 pub fn rename_as_lost(path: &Path) -> io::Result<PathBuf> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let new_path = unused_lost_path(path);

@@ -25,8 +25,8 @@ pub struct ServedWatermark {
     pub effective_from_ms: u64,
 }
 
-/// Returns zeros if the file is unreadable. The node then relies on the cluster's seal (the time up
-/// to which the history of documents is final) and its own clock.
+/// Reads the watermark. Returns an all-zero watermark if the file is missing or unreadable. The
+/// node then relies only on its own clock and on the cluster's seal (see `ServedWatermark`).
 pub fn read(dir: &Path) -> ServedWatermark {
     fs::read(dir.join(FILE_NAME))
         .ok()

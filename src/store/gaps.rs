@@ -79,7 +79,7 @@ impl Gap {
     }
 
     /// Whether `other` has the same leaves as this gap, and lies within this gap's key range.
-    pub fn includes(&self, other: &Self) -> bool {
+    pub fn covers_with_same_leaves(&self, other: &Self) -> bool {
         self.key_range.start <= other.key_range.start
             && other.key_range.end <= self.key_range.end
             && self.leaves == other.leaves
@@ -315,8 +315,8 @@ impl Gaps {
         self.update(|gaps| gaps.retain(|gap| gap.extent != GapExtent::Unverified))
     }
 
-    /// Removes the given gaps, except for their parts in certain buckets. Each gap is paired with
-    /// the buckets in which it stays open.
+    /// Removes the given gaps. Each gap is paired with a list of buckets, and its parts in those
+    /// buckets stay open.
     pub(crate) fn close(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
         self.update(|gaps| {
             for (gap, open_buckets) in gaps_to_close {

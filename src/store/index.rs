@@ -20,6 +20,7 @@ pub mod chunks;
 mod compactor;
 pub mod directory;
 pub mod fjall;
+// The compaction filter.
 mod guard;
 mod levels;
 mod manifest;
@@ -34,6 +35,7 @@ pub mod snapshot;
 pub mod table_check;
 mod tables;
 mod view;
+// Forwards the storage engine's log messages to `tracing`.
 mod voice;
 
 /// This key sorts above the key of every object.
@@ -123,8 +125,8 @@ pub trait Index: Send + Sync + 'static {
     /// Records the position up to which the journal has been applied to the index. The position is
     /// written like any other change. The caller must call [`Self::seal`] next.
     fn record_position(&self, position: IndexPosition);
-    /// Returns the recorded journal position. Returns `None` if there is none, or if the index has
-    /// changed since, for example under a release before 0.6.0, which records no positions.
+    /// Returns the recorded journal position, or `None` if it is missing or older than the index's
+    /// newest change. For example, releases before 0.6.0 change the index without recording one.
     fn position(&self) -> Result<Option<IndexPosition>, IndexError>;
     /// Seals all changes so far: closes the memtable, and starts to flush it.
     fn seal(&self);

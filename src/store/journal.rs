@@ -26,7 +26,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-/// A position between two groups.
+/// A position in the journal, at the boundary between two groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// The segment's number, from 1.
@@ -57,8 +57,8 @@ pub enum JournalError {
     /// The write did not happen and may be retried.
     #[error("the disk has no room for the journal: {source}; nothing was stored")]
     NoSpace { source: io::Error },
-    /// The files differ from what was synced. `place` names the damaged file or part. Nothing was
-    /// changed.
+    /// The files no longer hold the data that was synced to them. `place` names the damaged file or
+    /// part. Nothing was changed.
     #[error("the journal is corrupt in {place}: {reason}; nothing was changed")]
     Corrupt { place: String, reason: String },
 }

@@ -1,7 +1,7 @@
-//! Stores what a node must remember for the durability check (`proto::cluster::durability`), in the
-//! file `journal/memory`. The check detects journals that have lost acked writes. Nodes report to
-//! each other how far their journals are durable, and a starting node compares its journals with
-//! what its peers recorded.
+//! Stores a node's state for the durability check (`proto::cluster::durability`) in the file
+//! `journal/memory`. The check detects journals that have lost acked writes. Nodes report to each
+//! other how far their journals are durable, and a starting node compares its journals with what
+//! its peers recorded.
 //!
 //! The file is replaced atomically and durably. It holds:
 //!
@@ -52,8 +52,9 @@ pub struct JournalState {
 pub struct Loss {
     /// A description for operators.
     pub description: String,
-    /// Whether the resync from peers has begun. It begins by clearing the list of merged partitions
-    /// in [`crate::marks`], so from then on that list shows which partitions have been resynced.
+    /// Whether the resync from peers (refill) has begun. Its first step clears the list of merged
+    /// partitions in [`crate::marks`]. From then on, that list shows which partitions have been
+    /// resynced.
     pub has_refill_begun: bool,
 }
 

@@ -258,7 +258,7 @@ struct Partition {
     index_change_count: u64,
     /// Incremented by every write to this partition, including remote changes and removals. The
     /// next local write uses this value plus 1 as its dot's counter.
-    dot_count: u64,
+    write_count: u64,
     /// Remote data with a lower floor is refused. See `proto::cluster::purge`.
     purge_floor: PurgeFloor,
     /// The highest timestamp among the purged tombstones. A write to an absent key gets a higher
@@ -444,7 +444,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     ) -> Result<(Option<PendingCommit>, T), StoreError> {
         let (mut partition, old_object) = self.begin_change(origin, key)?;
         let next_version = NextVersion {
-            counter: partition.dot_count + 1,
+            counter: partition.write_count + 1,
             highest_purged_timestamp: partition.highest_purged_timestamp,
         };
 
@@ -576,7 +576,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             self.journal.submit(record, ack)?
         };
 
-        partition.dot_count += 1;
+        partition.write_count += 1;
         self.shared
             .overlay_bytes
             .fetch_add(total_charged_bytes, Ordering::Relaxed);

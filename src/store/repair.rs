@@ -92,6 +92,7 @@ pub enum PositionComparison {
     Consistent,
     /// The index is missing groups, and the journal has already dropped them.
     IndexIsOlder,
+    /// The journal ends before the position that the index has recorded.
     JournalIsOlder(JournalError),
 }
 

@@ -297,6 +297,7 @@ enum Encoder {
     },
 }
 
+/// What to do after a blocking task has processed a batch of entries.
 enum NextStep {
     /// Fetch more entries from the replicas.
     Fetch,

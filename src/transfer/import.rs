@@ -247,8 +247,8 @@ impl Imports {
             .state()
             .check_holds_no_app_objects(bucket_name)?;
 
-        // Refuse the import before the upload if no permit is free. Release the permit at once, so
-        // that a slow upload does not hold it.
+        // Fail before the upload if the node already runs its maximum number of long jobs. Release
+        // the permit at once, so that a slow upload does not hold it.
         drop(self.permits.acquire_long_job()?);
         let file = self.disk.spool_to_file(body).await;
         // Check access before returning an upload error. The upload may have been aborted because

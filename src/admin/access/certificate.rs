@@ -60,6 +60,7 @@ pub struct CertificateFiles {
 
 pub struct ServerCertificate {
     pub certified_key: Arc<CertifiedKey>,
+    /// The summary that users see, such as the names and the validity period.
     pub view: CertificateView,
 }
 
@@ -119,7 +120,7 @@ impl Certificates {
         let now_ms = WallTime::now().as_millis();
 
         if let Some(server_cert) =
-            self.parse_issued(&server::read(&identity_dir)?.unwrap_or_default(), now_ms)
+            self.parse_if_valid(&server::read(&identity_dir)?.unwrap_or_default(), now_ms)
         {
             let has_same_names = server_cert
                 .certified_key
@@ -133,7 +134,7 @@ impl Certificates {
 
         let pem = server::issue(&identity_dir, &self.identity, &names, now_ms)?;
         tracing::info!(?names, "a server certificate was issued");
-        self.parse_issued(&pem, now_ms)
+        self.parse_if_valid(&pem, now_ms)
             .ok_or_else(|| CertificateError::Unusable {
                 path: identity_dir.join("ca.key"),
                 reason: "does not belong to ca.pem beside it; restore identity/ from a backup"
@@ -183,12 +184,12 @@ impl Certificates {
     /// names may be outdated, so use it only if issuing a new certificate fails.
     pub fn last_issued(&self) -> Option<ServerCertificate> {
         let pem = server::read(&self.disk.dir().join("identity")).ok()??;
-        self.parse_issued(&pem, WallTime::now().as_millis())
+        self.parse_if_valid(&pem, WallTime::now().as_millis())
     }
 
     /// Parses a certificate with its key. Returns `None` unless the current CA has signed it and it
     /// is valid at `now_ms`.
-    fn parse_issued(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
+    fn parse_if_valid(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
         let server_cert = parse_certificate(pem, pem, CertificateOrigin::Own).ok()?;
 
         let mut roots = RootCertStore::empty();

@@ -17,7 +17,7 @@ use std::time::Instant;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long this node must be out of contact with the Raft group before it believes a peer's claim
-/// that it was removed. A node that is already leaving does not wait.
+/// that this node was removed. A node that is already leaving does not wait.
 ///
 /// The wait keeps a false claim from deleting the CA key. For example, if disaster recovery is run
 /// on a node by mistake, that node tells all healthy nodes that they were removed.

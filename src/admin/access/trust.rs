@@ -85,8 +85,8 @@ fn latest_replacement(state: &State) -> Option<&AuthorityReplacement> {
 }
 
 fn next_step_advice(state: &State) -> Vec<String> {
-    let step = latest_replacement(state).map(|current| current.step);
-    let accepts_site_link = state
+    let step = latest_replacement(state).map(|ca_replacement| ca_replacement.step);
+    let is_dialed_by_second_site = state
         .site_link()
         .is_some_and(|link| link.dial_config().is_none());
     let conditional_advice = [
@@ -99,7 +99,7 @@ fn next_step_advice(state: &State) -> Vec<String> {
             "Run `ringfort ca finish`. Earlier invites no longer work.",
         ),
         (
-            accepts_site_link && step.is_some_and(|step| !step.is_terminal()),
+            is_dialed_by_second_site && step.is_some_and(|step| !step.is_terminal()),
             "After the switch, the second site needs a new line from `ringfort site invite`. Its changes wait until then.",
         ),
         (
@@ -132,9 +132,10 @@ impl TrustService {
         let latest = latest_replacement(&state);
         AuthorityStatus {
             fingerprint: self.authority.get().fingerprint.clone(),
-            step: latest.map(|current| current.step.name().to_owned()),
-            new_fingerprint: latest
-                .map(|current| certificate::format_fingerprint(&current.authority_hash)),
+            step: latest.map(|ca_replacement| ca_replacement.step.name().to_owned()),
+            new_fingerprint: latest.map(|ca_replacement| {
+                certificate::format_fingerprint(&ca_replacement.authority_hash)
+            }),
             waiting_for: state.members_with_pending_ca_step(),
             unpinned: if has_peers(&state) {
                 state.unpinned_member_names()
@@ -156,8 +157,9 @@ impl TrustService {
         } = Authority::clone(&self.authority.get());
         let state = self.control.state();
         let active_replacement =
-            latest_replacement(&state).filter(|current| !current.step.is_terminal());
-        let newest_sha256 = active_replacement.map_or(sha256, |current| current.authority_hash);
+            latest_replacement(&state).filter(|ca_replacement| !ca_replacement.step.is_terminal());
+        let newest_sha256 =
+            active_replacement.map_or(sha256, |ca_replacement| ca_replacement.authority_hash);
 
         let newest_pem = secondary_pem
             .into_iter()
@@ -188,8 +190,8 @@ impl TrustService {
         state.check_may_begin_ca_step(step)?;
         let cluster_id = self.identity.cluster;
         let ca_sha256 = match &state.sections.trust.replacement {
-            Some(current) if step != TrustStep::Prepare || current.step == step => {
-                current.authority_hash
+            Some(ca_replacement) if step != TrustStep::Prepare || ca_replacement.step == step => {
+                ca_replacement.authority_hash
             }
             Some(_) | None => {
                 self.with_identity_dir(move |dir| replacement::create(dir, cluster_id))
@@ -213,7 +215,7 @@ impl TrustService {
 
     async fn wait_until(&self, condition: fn(&State) -> bool) {
         let mut index_changes = self.control.watch_index();
-        let _timed_out = timeout(
+        let _timeout_result = timeout(
             STEP_TIMEOUT,
             index_changes.wait_for(|_| condition(&self.control.state())),
         )
@@ -251,9 +253,9 @@ impl TrustService {
             self.pin_local_key().await?;
         }
 
-        let is_step_pending = latest_replacement(&state).is_some_and(|current| {
-            !current.completed_by.contains(&node)
-                || *verified_step != Some((current.authority_hash, current.step))
+        let is_step_pending = latest_replacement(&state).is_some_and(|ca_replacement| {
+            !ca_replacement.completed_by.contains(&node)
+                || *verified_step != Some((ca_replacement.authority_hash, ca_replacement.step))
         });
         if !is_step_pending {
             return Ok(());
@@ -271,6 +273,7 @@ impl TrustService {
             return Ok(());
         };
 
+        // `perform_step` returns false if this node lacks the new CA. Fetch it, and retry.
         while !self
             .with_identity_dir(move |dir| replacement::perform_step(dir, authority_hash, step))
             .await?
@@ -339,8 +342,8 @@ impl TrustService {
         // A node that was removed before the replacement began must not get the key, even if the
         // local state is stale. Raft entries apply in order, so a state that contains the
         // replacement also contains that removal.
-        let is_current =
-            latest_replacement(&state).is_some_and(|current| current.authority_hash == ca_sha256);
+        let is_current = latest_replacement(&state)
+            .is_some_and(|ca_replacement| ca_replacement.authority_hash == ca_sha256);
         if !is_current || state.member(requester).is_none() {
             return DiagnosisResponse::Refused("it knows no such replacement".to_owned());
         }
@@ -415,7 +418,7 @@ impl Subsystem for TrustService {
 
         let state = self.control.state();
         let unfinished_replacement = latest_replacement(&state)
-            .filter(|current| !current.completed_by.contains(&self.identity.node));
+            .filter(|ca_replacement| !ca_replacement.completed_by.contains(&self.identity.node));
         let Some(unfinished_replacement) = unfinished_replacement else {
             return Vec::new();
         };

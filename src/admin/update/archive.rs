@@ -172,7 +172,7 @@ fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
     tar_stream
         .read_exact(&mut name_field)
         .map_err(to_release_error)?;
-    let remaining_bytes = io::copy(
+    let bytes_after_name = io::copy(
         &mut (&mut tar_stream).take(UNPACKED_BYTES_MAX),
         &mut io::sink(),
     )
@@ -188,7 +188,7 @@ fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
         .unwrap_or_default();
     let is_release_name =
         name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
-    if is_release_name && remaining_bytes < UNPACKED_BYTES_MAX {
+    if is_release_name && bytes_after_name < UNPACKED_BYTES_MAX {
         Ok(name.to_owned())
     } else {
         Err(ReleaseError::NotARelease)

@@ -208,7 +208,7 @@ impl UpgradeService {
             failure_reason: failed_release.map(|failed_release| failed_release.reason.as_str()),
             is_healthy: self.cluster.is_serving()
                 && self.cluster.has_seen_majority()
-                && self.cluster.needed_unreachable_nodes().is_empty(),
+                && self.cluster.unreachable_nodes_blocking_quorum().is_empty(),
             others_are_healthy: unreachable_nodes.is_empty() && are_all_partitions_synced(&state),
             down_nodes: &down_nodes,
             no_peer_is_restarting: unreachable_nodes == down_nodes,
@@ -246,10 +246,10 @@ impl UpgradeService {
             RolloutAction::Fetch => {}
             RolloutAction::Report(MachineProgress::Ready) => {
                 self.update_slots(|slots| slots.last_failure = None).await?;
-                // The new release may refuse an old launcher. So before the preflight check,
-                // replace the launcher with the running release's launcher. Do so only if the
-                // running release can no longer be rolled back (`has_settled`), which is the case
-                // once a new upgrade has started.
+                // The new release may refuse an old launcher, so update the launcher to the running
+                // release before the preflight check. That is allowed only if the running release
+                // can no longer be rolled back (`has_settled`), which is the case once a new
+                // upgrade has started.
                 let launcher_version = if state.upgrade.has_settled(release::own()) {
                     self.program.request_launcher_takeover().await?
                 } else {
@@ -376,7 +376,7 @@ impl UpgradeService {
     /// finalized, raises the cluster's format level, which enables the new release's data formats.
     /// Does nothing unless this node is the member with the lowest id.
     async fn finalize_if_window_expired(&self, rollout: &Rollout) -> Result<(), NodeError> {
-        let is_window_over = upgrade_age(
+        let has_window_expired = upgrade_age(
             rollout.started_at_ms,
             self.clock.time_for_removal(),
             WallTime::now().as_millis(),
@@ -393,7 +393,7 @@ impl UpgradeService {
             .is_some_and(|(node, _)| *node == self.cluster.identity.node);
 
         let caller = || Caller::local_named(&self.cluster.identity.name);
-        if is_window_over && has_lowest_id && rollout.stage != Stage::Finalized {
+        if has_window_expired && has_lowest_id && rollout.stage != Stage::Finalized {
             self.control
                 .submit(&caller(), Command::Upgrade(UpdateCommand::Finalize))
                 .await?;
@@ -572,7 +572,7 @@ impl UpgradeService {
         let program = slots::program_path(self.disk.dir(), release);
         if release == launcher_version || !program.exists() {
             // The launcher's own release needs no check, because it has already run on this
-            // machine. A refused upload may have left a slot with that version, but the launcher
+            // machine. If a refused upload has left a slot with the same version, the launcher
             // never runs that slot.
             return Ok(());
         }

@@ -85,13 +85,15 @@ enum OutdatedPart {
     InstalledProgram {
         path: PathBuf,
         release: String,
+        /// Why the installer unit last failed, if it recorded a reason.
         failure: Option<String>,
     },
     /// The upgrade attempt failed with this error, so the installed release is unknown.
     Unknown(String),
 }
 
-pub struct InstalledProgram {
+/// Upgrades the launcher and the installed program, and reports if either stays outdated.
+pub struct ProgramUpgrader {
     control: Arc<Control>,
     data_dir: PathBuf,
     /// How an operator can install this release by hand. It is computed once, because building an
@@ -100,7 +102,7 @@ pub struct InstalledProgram {
     outdated_part: Mutex<Option<OutdatedPart>>,
 }
 
-impl InstalledProgram {
+impl ProgramUpgrader {
     pub(super) fn new(runtime: &Runtime) -> Self {
         Self {
             control: runtime.control.clone(),
@@ -113,9 +115,9 @@ impl InstalledProgram {
     /// Waits until this release has settled. Then upgrades the launcher and the installed program,
     /// and retries until both belong to this release.
     pub(super) async fn upgrade(&self) {
-        let mut index_changes = self.control.watch_index();
+        let mut control_changes = self.control.watch_index();
         while !self.control.state().upgrade.has_settled(release::own()) {
-            if index_changes.changed().await.is_err() {
+            if control_changes.changed().await.is_err() {
                 return;
             }
         }
@@ -142,7 +144,7 @@ impl InstalledProgram {
         }
 
         let takeover = self
-            .with_data_dir(|data_dir| Ok(Takeover::read(data_dir)))
+            .run_blocking(|data_dir| Ok(Takeover::read(data_dir)))
             .await?;
         match takeover
             .map(|takeover| takeover.installed_program)
@@ -163,14 +165,14 @@ impl InstalledProgram {
                 .trial
                 .is_some_and(|trial| trial.release == release::own()))
         };
-        while self.with_data_dir(is_on_probation).await? {
+        while self.run_blocking(is_on_probation).await? {
             sleep(POLL_INTERVAL).await;
         }
 
         let running_release = release::own();
         let is_in_slot =
             move |data_dir: &Path| slots::program_path(data_dir, running_release).exists();
-        self.with_data_dir(move |data_dir| {
+        self.run_blocking(move |data_dir| {
             if is_in_slot(data_dir) {
                 launcher::record_settled_release(data_dir, running_release)
             } else {
@@ -182,7 +184,7 @@ impl InstalledProgram {
         let deadline = time::mono() + TAKEOVER_TIMEOUT;
         loop {
             let launcher_version = self
-                .with_data_dir(|data_dir| Ok(launcher_release(data_dir)))
+                .run_blocking(|data_dir| Ok(launcher_release(data_dir)))
                 .await?;
             if !release::is_newer(running_release, &launcher_version)
                 || !supports_takeover(&launcher_version)
@@ -202,11 +204,11 @@ impl InstalledProgram {
             return Ok(None);
         }
 
-        self.with_data_dir(link_signed_file).await?;
+        self.run_blocking(link_signed_file).await?;
         // The installer unit removes the symlink when it exits.
         let deadline = time::mono() + INSTALL_TIMEOUT;
         let is_pending = |_: &Path| Path::new(INSTALL_REQUEST_PATH).try_exists();
-        while self.with_data_dir(is_pending).await? && time::mono() < deadline {
+        while self.run_blocking(is_pending).await? && time::mono() < deadline {
             sleep(POLL_INTERVAL).await;
         }
 
@@ -216,7 +218,7 @@ impl InstalledProgram {
             return Ok(None);
         }
         let failure = self
-            .with_data_dir(|_| Ok(fs::read_to_string(INSTALL_FAILURE_PATH).ok()))
+            .run_blocking(|_| Ok(fs::read_to_string(INSTALL_FAILURE_PATH).ok()))
             .await?;
         Ok(Some(OutdatedPart::InstalledProgram {
             path: program_path,
@@ -225,7 +227,8 @@ impl InstalledProgram {
         }))
     }
 
-    async fn with_data_dir<T: Send + 'static>(
+    /// Runs `work` on a blocking thread, and passes it the data directory.
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, NodeError> {
@@ -314,6 +317,7 @@ fn is_installed_by_root(path: &Path) -> bool {
         && runtime_directory.as_deref() == Path::new(INSTALL_REQUEST_PATH).parent()
 }
 
+/// Triggers the installer unit, by linking `INSTALL_REQUEST_PATH` to this release's signed file.
 fn link_signed_file(data_dir: &Path) -> io::Result<()> {
     let signed_path =
         slot_digest::signed_file_path(data_dir, release::own())?.ok_or(io::ErrorKind::NotFound)?;

@@ -68,10 +68,14 @@ pub struct RolloutView {
 
 api_enum! {
     pub enum RolloutState {
+        /// The update is paused, or awaits confirmation.
         Waiting = "waiting",
         Running = "going",
+        /// The update has failed on a machine.
         Stopped = "stopped",
+        /// All machines are updated, but the update is not finalized yet.
         Complete = "complete",
+        /// The update is finalized, and can no longer be rolled back.
         Finished = "finished",
     }
 }

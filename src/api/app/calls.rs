@@ -141,7 +141,7 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
         };
 
         if let Some(body) = response.extensions_mut().remove::<ServedBody>() {
-            let is_read =
+            let is_read_only =
                 parts.method.is_safe() && response.extensions().get::<MayHaveWritten>().is_none();
             let result = Box::pin(served::respond(
                 node,
@@ -152,7 +152,9 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             ))
             .await;
             return match result {
-                Err(problem) if !is_read => served::with_unknown_outcome(problem).into_response(),
+                Err(problem) if !is_read_only => {
+                    served::with_unknown_outcome(problem).into_response()
+                }
                 result => result.into_response(),
             };
         }
@@ -201,7 +203,7 @@ fn call_error_to_problem(error: CallError) -> Problem {
             ..with_retry_after(problem)
         }
     };
-    let unfinished_problem = |status, code, reason: &str| Problem {
+    let unknown_outcome_problem = |status, code, reason: &str| Problem {
         outcome: Some("unknown"),
         ..Problem::new(
             status,
@@ -227,28 +229,30 @@ fn call_error_to_problem(error: CallError) -> Problem {
         }
         CallError::Interrupted => unavailable_problem("the app's process ended"),
         CallError::CodeFailed(_) | CallError::NestedRequestFailed { status: 500 } => {
-            unfinished_problem(
+            unknown_outcome_problem(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "app_failed",
                 "the app failed, and `ringfort app logs` says why",
             )
         }
-        CallError::OutcomeUnknown => unfinished_problem(
+        CallError::OutcomeUnknown => unknown_outcome_problem(
             StatusCode::GATEWAY_TIMEOUT,
             "app_unfinished",
             "the app did not answer",
         ),
-        CallError::NestedRequestFailed { status: 429 } => with_retry_after(unfinished_problem(
-            StatusCode::TOO_MANY_REQUESTS,
-            "app_unfinished",
-            "the call met a limit, such as this client's volume",
-        )),
-        CallError::NestedRequestFailed { status: 507 } => unfinished_problem(
+        CallError::NestedRequestFailed { status: 429 } => {
+            with_retry_after(unknown_outcome_problem(
+                StatusCode::TOO_MANY_REQUESTS,
+                "app_unfinished",
+                "the call met a limit, such as this client's volume",
+            ))
+        }
+        CallError::NestedRequestFailed { status: 507 } => unknown_outcome_problem(
             StatusCode::INSUFFICIENT_STORAGE,
             "app_unfinished",
             "the app met a full disk or change log",
         ),
-        CallError::NestedRequestFailed { .. } => with_retry_after(unfinished_problem(
+        CallError::NestedRequestFailed { .. } => with_retry_after(unknown_outcome_problem(
             StatusCode::GATEWAY_TIMEOUT,
             "app_unfinished",
             "the app could not reach its data or a server, or lacks a secret",

@@ -48,7 +48,7 @@ pub(crate) fn routes() -> Routes {
             .described(|| {
                 let example =
                     json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
-                describe_turn()
+                describe_turn_route()
                     .json_body::<MethodCall>(example)
                     .with_responses(&[response::problem(413, "The call is larger than 128 KiB")])
             }),
@@ -60,7 +60,8 @@ pub(crate) fn routes() -> Routes {
             )
             .accessing(AccessedData::CheckedByHandler)
             .described(|| {
-                describe_turn().json_body::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))
+                describe_turn_route()
+                    .json_body::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))
             }),
             Route::get(
                 "/v1/app/object",
@@ -137,7 +138,7 @@ fn with_error_responses(operation: OperationSpec) -> OperationSpec {
     ])
 }
 
-fn describe_turn() -> OperationSpec {
+fn describe_turn_route() -> OperationSpec {
     with_error_responses(describe::mutation()).with_responses(&[
         response::json::<MethodResult>(200, "State, timer and puts are committed"),
         response::problem(
@@ -182,8 +183,8 @@ async fn run_timer_handler(
     Ok(run_object_turn(node, caller, object_name, Trigger::Wake, None).await)
 }
 
-/// Runs one turn of the object. `job` is set if the app calls the object while it processes a queue
-/// job.
+/// Runs one turn of the object. If the app makes this call while it processes a queue job, `job` is
+/// that job.
 async fn run_object_turn(
     node: Node,
     caller: Caller,

@@ -13,6 +13,7 @@ pub(crate) const fn json<T: JsonSchema>(status: u16, description: &'static str) 
     (status, description, Content::Json(schema::<T>()))
 }
 
+/// A response whose body is the value of a key, which may have any media type.
 pub(crate) const fn stored_value(status: u16, description: &'static str) -> ResponseSpec {
     (status, description, Content::StoredValue)
 }
@@ -21,6 +22,7 @@ pub(crate) const fn empty(status: u16, description: &'static str) -> ResponseSpe
     (status, description, Content::Empty)
 }
 
+/// An error response, whose body is a problem document (RFC 9457).
 pub(crate) const fn problem(status: u16, description: &'static str) -> ResponseSpec {
     (status, description, Content::Problem)
 }

@@ -205,9 +205,9 @@ async fn run_job_command(
     parameter::parse(&parts.uri, &[])?;
     let selection = body::read_json(&node, &parts.headers, body).await?;
 
-    // If the deployed app sends this request while running a job, record the cancellation in the
-    // `JobRun`. Cancelling frees idempotency keys, so the run's later enqueue requests must create
-    // new jobs instead of replaying saved results.
+    // If the deployed app cancels jobs while it runs a job, record that in the `JobRun`. Cancelling
+    // frees the jobs' idempotency keys. When the run later enqueues under such a key, it must
+    // create a new job, and not get the job id that an earlier run saved.
     if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
         && command == JobCommand::Cancel
     {

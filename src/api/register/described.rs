@@ -1,9 +1,11 @@
 //! Describes the `/v1/register` routes for the OpenAPI document. Most functions are named after the
 //! handler that they describe.
 //!
-//! A register is a bucket of locks. Each lock is named by an id, such as a device id. The holder
-//! can save a value, the "state", in the lock. A save must include the holder's fencing token
-//! (`fence`). If that token is stale, the value is kept separately as a "refused state".
+//! A register is a bucket of locks. Each lock is named by an id, such as a device id. To "take" an
+//! id is to acquire its lock.
+//!
+//! The holder can save a value, the "state", in the lock. A save must include the holder's fencing
+//! token (`fence`). If that token is stale, the value is kept separately as a "refused state".
 
 use serde_json::json;
 

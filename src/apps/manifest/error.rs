@@ -56,19 +56,19 @@ pub(crate) enum Violation {
     #[error("the package lacks {file}")]
     MissingFile { file: String },
     #[error("objects and `app:` need code")]
-    NoCode,
+    MissingCode,
     #[error("a class is named like its export, with letters, digits and _")]
     InvalidClassName,
     #[error("an app has at most 16 classes")]
     TooManyClasses,
     #[error("bucket: a name has 1 to 63 of a-z 0-9 . _ -")]
-    InvalidClassBucket,
+    InvalidClassBucketName,
     #[error("bucket: a class needs a bucket of its own")]
     SharedClassBucket,
     #[error("bucket: its kind must be `strong`")]
     ClassBucketNotStrong,
     #[error("bucket: the indexes `due` and `alarms` belong to the class")]
-    ReservedIndex,
+    ReservedIndexName,
     #[error("format: the first is 1")]
     ZeroFormatVersion,
     #[error("a bucket of another kind has this name")]

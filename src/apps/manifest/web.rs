@@ -14,8 +14,9 @@ pub const RESERVED_PREFIX: &str = "/_ringfort/";
 const PATHS_MAX: usize = 64;
 const CSP_BYTES_MAX: usize = 4096;
 
-/// The default `Content-Security-Policy` allows scripts only from the package. It allows inline
-/// images, fonts and styles, because bundlers inline small files and many components inject styles.
+/// The default `Content-Security-Policy`. Scripts must come from the app's own origin. Inline
+/// images, fonts and styles are allowed, because bundlers inline small files and many UI components
+/// inject styles.
 const CSP_DEFAULT: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' data: blob:; \
     font-src 'self' data:; style-src 'self' 'unsafe-inline'; object-src 'none'; base-uri 'self'; frame-ancestors 'none'";
 
@@ -133,7 +134,7 @@ fn entry_matches(entry: &str, path: &str) -> bool {
 }
 
 impl Manifest {
-    /// Whether visitors, who are not signed in, may call the handler.
+    /// Whether any of the handler's paths can be called without signing in.
     pub(crate) fn has_public_handler_paths(&self) -> bool {
         let mut public_paths = self.web.iter().flat_map(|web| &web.public_paths);
         public_paths.any(|entry| is_handler_path(entry))

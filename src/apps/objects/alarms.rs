@@ -27,17 +27,17 @@ use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
-const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+const ALARM_COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// Counting stops at this many objects for each class and alarm.
 const COUNTED_OBJECTS_MAX: usize = 100;
 /// The number of object ids in one page of `AppAlarms::list_object_ids`.
 const ID_PAGE_SIZE: usize = 1000;
 /// If a timer is overdue by more than this, the node raises the alarm `AppBehind`, which reports
 /// that the app's work is delayed.
-const TIMER_LAG_ALARM_MS: u64 = 60_000;
+const TIMER_LAG_THRESHOLD_MS: u64 = 60_000;
 /// How long the timers must stay overdue before `AppBehind` is raised. This gives a cluster time to
 /// catch up after a long downtime.
-const ALARM_GRACE_MS: u64 = 30_000;
+const TIMER_LAG_GRACE_MS: u64 = 30_000;
 
 /// The number of objects with a raised alarm, by class and alarm name.
 pub(super) type AlarmCounts = BTreeMap<(String, String), usize>;
@@ -53,7 +53,7 @@ pub struct RaisedAlarm {
 impl Objects {
     pub(super) async fn count_alarms_periodically(self: &Arc<Self>) {
         loop {
-            tick::next(COUNT_INTERVAL).await;
+            tick::next(ALARM_COUNT_INTERVAL).await;
             // If the query fails, keep the previous counts.
             if let Ok(raised_alarms) = self.raised_alarms().await {
                 for failure_alarm in raised_alarms
@@ -152,6 +152,7 @@ impl Objects {
         })
     }
 
+    /// Whether a class's bucket has the timer index and the alarm index that the manifest requires.
     fn has_class_indexes(&self, manifest: &Manifest, bucket: &str) -> bool {
         let state = self.control.state();
         let existing_and_required = state
@@ -296,10 +297,10 @@ impl Subsystem for Objects {
         let cause = "Timers of the app's objects have waited for more than a minute.";
         let remedy = "None is lost. Fix other alarms first; `ringfort app status` shows how long `wake` takes.";
         let lag_finding = || Finding {
-            raise_delay_ms: ALARM_GRACE_MS,
+            raise_delay_ms: TIMER_LAG_GRACE_MS,
             ..Finding::new(Code::AppBehind, this_node, cause.to_owned(), remedy)
         };
-        if self.host.object_stats.timer_stats().lag_ms > TIMER_LAG_ALARM_MS
+        if self.host.object_stats.timer_stats().lag_ms > TIMER_LAG_THRESHOLD_MS
             && !self.host.is_suspended()
         {
             vec![lag_finding()]

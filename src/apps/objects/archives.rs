@@ -105,8 +105,8 @@ impl Objects {
         }
     }
 
-    /// Proposes to the Raft group to create the archive bucket. The proposal runs in the
-    /// background, so no call waits for it.
+    /// Proposes a Raft command that creates the archive bucket for a class of objects. The proposal
+    /// runs in the background, so that calls to the objects do not wait for it.
     fn propose_archive_bucket(&self, class_bucket_id: BucketId) {
         let command = Command::App(AppCommand::StartArchives(class_bucket_id));
         let state = self.control.state();

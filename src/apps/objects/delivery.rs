@@ -28,9 +28,9 @@ use ringfort_runtime::join::join_all;
 /// The maximum number of attempts to write a put whose key is changed concurrently. After the last
 /// attempt, the put stays in the object's row for a later delivery.
 const PUT_ATTEMPTS_MAX: usize = 8;
-/// The delay between delivery attempts while a single bucket is being restored from a backup. It is
-/// fixed because such a restore, unlike a full one, records no start time from which to derive a
-/// backoff.
+/// The delay between delivery attempts while a single bucket is being restored from a backup. The
+/// delay cannot grow with the restore's duration, because only a restore of the whole cluster
+/// records its start time.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The value of a put is not valid Base64.
@@ -67,7 +67,7 @@ pub(super) fn content_type_and_body(value: &Value) -> Result<(String, Vec<u8>), 
 }
 
 /// Whether the newest version in `stored_value` has the same bytes as the put's value.
-fn holds_value_of_put(stored_value: &Object, put: &Put) -> bool {
+fn has_same_value_as_put(stored_value: &Object, put: &Put) -> bool {
     let newest_sibling = stored_value
         .siblings
         .iter()
@@ -79,9 +79,10 @@ fn holds_value_of_put(stored_value: &Object, put: &Put) -> bool {
 }
 
 impl Objects {
-    /// Returns the delay before the next delivery attempt, if every put targets a bucket that is
-    /// being restored from a backup. During a restore of the whole cluster, the delay grows over
-    /// time. This saves writes, since each attempt rewrites the object's row.
+    /// Returns the delay before the next delivery attempt if every put targets a bucket that is
+    /// being restored from a backup, and otherwise `None`. During a restore of the whole cluster,
+    /// the delay grows over time. Fewer attempts mean fewer writes, because each attempt rewrites
+    /// the object's row.
     pub(super) fn restore_retry_delay_ms(&self, puts: &[Put]) -> Option<u64> {
         let control_view = self.control.view();
         if puts.is_empty()
@@ -258,7 +259,7 @@ impl Objects {
             };
             let is_from_earlier_put = |stored_value: &Object| {
                 turn.earlier_puts_to_same_key(put_index)
-                    .any(|earlier_put| holds_value_of_put(stored_value, earlier_put))
+                    .any(|earlier_put| has_same_value_as_put(stored_value, earlier_put))
             };
             if is_from_earlier_turn
                 && is_superseded

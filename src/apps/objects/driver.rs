@@ -110,11 +110,13 @@ fn prepare_enqueued_jobs(
     for Put {
         key,
         value,
-        job_options: job,
+        job_options,
         ..
     } in &mut change.puts
     {
-        let Some(job_options) = job else { continue };
+        let Some(job_options) = job_options else {
+            continue;
+        };
         let (content_type, body) = content_type_and_body(value)?;
         job_options.enqueued_ms = Some(now_ms);
         job_options.device = device_tag;
@@ -130,25 +132,30 @@ fn prepare_enqueued_jobs(
     // its jobs would be dropped as duplicates.
     if let Trigger::Call {
         method,
-        once: Some(once_key),
+        once: Some(idempotency_key),
         ..
     } = &call.trigger
         && call.once_scope.is_none()
-        && JobId::parse(once_key).is_some()
+        && JobId::parse(idempotency_key).is_some()
     {
         derive_job_keys(
             &mut change.puts,
-            &serde_json::json!([call.class, call.id, method, once_key]).to_string(),
+            &serde_json::json!([call.class, call.id, method, idempotency_key]).to_string(),
         );
     }
     Ok(change)
 }
 
-/// Records which buckets and queues a method writes to, for the diagnostics.
-fn record_puts(object: &ResolvedObject, export: &str, change: &Result<ObjectChange, MethodError>) {
+/// Records which buckets and queues a method writes to, for the diagnostics. `qualified_method` has
+/// the form `Class.method`.
+fn record_puts(
+    object: &ResolvedObject,
+    qualified_method: &str,
+    change: &Result<ObjectChange, MethodError>,
+) {
     if let (Ok(change), Some(version)) = (change, &object.running_app.version) {
         for put in &change.puts {
-            version.record_put(export, &put.bucket);
+            version.record_put(qualified_method, &put.bucket);
         }
     }
 }
@@ -429,13 +436,13 @@ impl Objects {
             ..
         } = call;
         let method = trigger.method();
-        let export = format!("{class}.{method}");
+        let qualified_method = format!("{class}.{method}");
         let method_exists = object
             .running_app
             .version
             .as_ref()
             .and_then(|version| version.method_names.get())
-            .is_some_and(|methods| methods.contains(&export));
+            .is_some_and(|methods| methods.contains(&qualified_method));
 
         let cluster_time = self.cluster.time_or_local();
         let mut input = MethodInput {
@@ -494,7 +501,7 @@ impl Objects {
 
         let run_in_engine = || {
             let work = Work::Method {
-                export: export.clone(),
+                export: qualified_method.clone(),
                 input: serde_json::to_string(&input).unwrap_or_default(),
                 is_speculative: turn.is_unconfirmed(),
             };
@@ -515,7 +522,7 @@ impl Objects {
 
         let change = self.convert_outcome(call, outcome, &input, cluster_time)?;
         if let Some(change) = &change {
-            record_puts(object, &export, change);
+            record_puts(object, &qualified_method, change);
         }
         Ok(change)
     }

@@ -24,7 +24,7 @@ impl Objects {
     /// from running.
     fn available_classes(&self) -> BTreeMap<String, BucketId> {
         let control_view = self.control.view();
-        if control_view.state.is_app_held() {
+        if control_view.state.is_app_blocked_by_restore() {
             return BTreeMap::new();
         }
 
@@ -54,8 +54,8 @@ impl Objects {
     pub(super) async fn fire_timer(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
         // Give all timer calls of an object the same sender id, so that one faulty object cannot
-        // force a rollback of the app. Failed calls cause no rollback if they all have one sender
-        // while other senders succeed.
+        // trigger the automatic rollback of the app. The app is not rolled back if all failed calls
+        // come from one sender while the calls of other senders succeed.
         let sender_id = Some(checksum::sha256_u64(&[key.as_bytes()]));
         let call = Arc::new(ObjectCall {
             class,
@@ -72,8 +72,8 @@ impl Objects {
     }
 }
 
-/// The background worker that fires timers and counts the objects' alarms. It runs while the app
-/// has at least one class.
+/// The background worker that fires timers, and periodically counts the objects that have raised an
+/// alarm. It runs while the app has at least one class.
 impl Worker for Objects {
     const NAME: &str = "timers";
     const STOP: Stop = Stop::Cancel;

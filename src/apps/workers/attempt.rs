@@ -25,8 +25,9 @@ const START_DEADLINE_MISSED: AttemptError = AttemptError::Interrupted("it could 
 pub(super) enum AttemptError {
     /// The job itself failed. Only this variant uses up one of the job's attempts.
     Failed(String),
-    /// Ringfort refused one of the job's requests, or an external server was down.
-    Refused(String),
+    /// A dependency of the job failed: Ringfort refused a request that the job made, or an external
+    /// server was down.
+    DependencyFailed(String),
     /// This machine could not run the job to completion.
     Interrupted(&'static str),
 }
@@ -154,12 +155,15 @@ impl Workers {
         }
 
         match (outcome, attempt.dependency_error.get()) {
+            // The app's process responds with "late" if the start deadline has passed.
             (Ok(Ok(response)), _) if response.body() == "late" => Err(START_DEADLINE_MISSED),
             (Ok(Ok(_)), _) => Ok(()),
             (Ok(Err(CallError::CodeFailed(reason))), Some(dependency_error)) => Err(
-                AttemptError::Refused(format!("{dependency_error}; then {reason}")),
+                AttemptError::DependencyFailed(format!("{dependency_error}; then {reason}")),
             ),
-            (_, Some(dependency_error)) => Err(AttemptError::Refused(dependency_error.clone())),
+            (_, Some(dependency_error)) => {
+                Err(AttemptError::DependencyFailed(dependency_error.clone()))
+            }
             _ if attempt.was_killed.load(Ordering::Relaxed) => {
                 Err(AttemptError::Interrupted("its process was killed"))
             }
@@ -185,7 +189,7 @@ impl Workers {
 fn record_timeout(version: &Version, export: &str, timeout_ms: u64) -> AttemptError {
     let reason = format!(
         "the try took longer than {}",
-        units::short_duration(timeout_ms)
+        units::exact_duration(timeout_ms)
     );
     version.log("error", &[&format!("the app failed: {export}: {reason}")]);
 

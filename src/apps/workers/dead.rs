@@ -54,7 +54,7 @@ impl Drop for GroupTasks {
 
 impl Workers {
     pub(super) async fn watch_dead_jobs(self: Arc<Self>, queue_name: String) {
-        let mut version_changes = self.host.running_app.subscribe();
+        let mut app_version_changes = self.host.running_app.subscribe();
         let mut group_tasks = None::<GroupTasks>;
         loop {
             let is_handler_node = self.cluster.runs_singleton_work() && self.cluster.is_serving();
@@ -75,22 +75,22 @@ impl Workers {
             } else {
                 None
             };
-            let are_jobs_handled = poll_result.is_some_and(|oldest_died_at_ms| {
+            let is_handler_keeping_up = poll_result.is_some_and(|oldest_died_at_ms| {
                 oldest_died_at_ms.is_none_or(|died_at_ms| {
                     died_at_ms.abs_diff(self.cluster.earliest_time_ms()) < DEAD_JOB_ALARM_AGE_MS
                 })
             });
             self.queues
-                .set_app_handles_dead_jobs(&queue_name, are_jobs_handled);
+                .set_app_handles_dead_jobs(&queue_name, is_handler_keeping_up);
 
-            let interval = if is_handler_node && are_jobs_handled {
+            let interval = if is_handler_node && is_handler_keeping_up {
                 POLL_INTERVAL
             } else {
                 SLOW_POLL_INTERVAL
             };
             tokio::select! {
                 () = self.stopping.wait_until_begun() => return,
-                _ = version_changes.changed() => {}
+                _ = app_version_changes.changed() => {}
                 () = sleep(interval), if settings.is_some() => {}
             }
         }
@@ -103,7 +103,7 @@ impl Workers {
         queue_name: &str,
         mut group_tasks: Option<&mut GroupTasks>,
     ) -> Result<Option<u64>, NodeError> {
-        if self.control.state().is_app_held() {
+        if self.control.state().is_app_blocked_by_restore() {
             return Err(NodeError::Busy);
         }
 

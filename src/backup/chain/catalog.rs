@@ -33,8 +33,8 @@ use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// How much later than a base's moment the time in its file name may be. The name uses the local
-/// clock of one machine.
+/// The maximum amount by which the time in a base's file name may be later than the base's moment.
+/// The two can differ because the name comes from one machine's local clock.
 const NAME_TIME_SLACK_MS: u64 = 300_000;
 /// The maximum number of chains that are compared to find a restore point. One is not enough,
 /// because the previous chain still gets increments while a new base is written.
@@ -154,13 +154,14 @@ pub(crate) struct RestorePoint {
     pub notes: Vec<String>,
 }
 
-/// The newest moment of one chain up to a requested time.
+/// A possible restore point: one chain's newest moment at or before the requested time.
 struct Candidate<'b> {
     base: &'b Base,
     moment_ms: u64,
     clock_epoch: u32,
     files: Result<Vec<ChainFile>, Gap>,
-    /// The time up to which the chain has every change, or 0 if it gets no more increments.
+    /// The time up to which the chain is known to contain every change, or 0 if the chain is not
+    /// active.
     current_at_ms: u64,
     /// Whether a file that the moment needs is known to be missing or damaged.
     is_damaged: bool,
@@ -190,7 +191,8 @@ impl Base {
         backup::parse_start_ms(&self.file.name).unwrap_or(0)
     }
 
-    /// The files that restore `moment_ms`.
+    /// Returns the files needed to restore `moment_ms`: the base, then the increments. Fails if an
+    /// increment is missing.
     pub fn files_for(&self, chain: &ChainFiles, moment_ms: u64) -> Result<Vec<ChainFile>, Gap> {
         let folder = chain_files::folder_of(&self.file.name);
         let base = ChainFile {
@@ -307,7 +309,8 @@ impl Backups {
         Ok(bases)
     }
 
-    /// Whether a backup in a directory has this machine's name.
+    /// Whether a backup's file name contains this machine's name, which shows that this machine
+    /// wrote it.
     pub(super) fn is_own_file(&self, name: &str) -> bool {
         let own_name = |at_ms| backup::file_name(&self.cluster.identity.name, at_ms);
         backup::parse_start_ms(name)
@@ -493,7 +496,8 @@ impl Backups {
         Some(history.holes(|name| names.contains(name), interval.unwrap_or_default()))
     }
 
-    /// The history of the place that holds `base`. `None` for a base of another cluster.
+    /// Returns the control state's record of the chains in the place where `base` is stored. `None`
+    /// for a base of another cluster.
     pub(super) fn history_of<'s>(&self, base: &Base, state: &'s State) -> Option<&'s ChainHistory> {
         if base.file.cluster != self.cluster.identity.cluster.to_string() {
             return None;
@@ -504,9 +508,11 @@ impl Backups {
             .get(&base.place().destination())
     }
 
+    /// The earliest and latest time that the chains of `bases` can restore, ignoring any holes in
+    /// between. `None` if no base has a chain.
     async fn restorable_span_of(&self, bases: &[Base]) -> Result<Option<(u64, u64)>, NodeError> {
-        // The active chain is the newest, although a clock that was ahead may have given other
-        // bases later names.
+        // Treat the active chain as the newest, even if other bases have later times in their file
+        // names. Those times may come from a clock that was ahead.
         let state = self.control.state();
         let active_chain_of = |base: &Base| {
             let (_, chain, tip) = state
@@ -549,15 +555,15 @@ impl Backups {
     pub(crate) async fn find_restore_point(
         &self,
         at_ms: u64,
-        origin: &BackupSelector,
+        selector: &BackupSelector,
         is_whole_restore: bool,
     ) -> Result<RestorePoint, NodeError> {
         // Read the tips before listing the files. In the opposite order, an increment written in
         // between would appear to be missing.
         let state = self.control.state();
-        let (mut groups, notes) = self.all_bases(origin.place).await;
+        let (mut groups, notes) = self.all_bases(selector.place).await;
         let clusters = groups.keys().map(|(cluster, _)| cluster).collect();
-        let cluster = self.choose_cluster(clusters, origin, is_whole_restore)?;
+        let cluster = self.choose_cluster(clusters, selector, is_whole_restore)?;
         let has_other_clusters = groups.keys().any(|(other, _)| *other != cluster);
         groups.retain(|(group_cluster, _), _| *group_cluster == cluster);
 
@@ -570,7 +576,8 @@ impl Backups {
             );
         }
 
-        // Each place saves at its own times. Prefer an intact moment to a slightly later damaged one.
+        // Each place (the machines or S3) takes its snapshots at different times. Prefer an intact
+        // moment in one place to a slightly later but damaged moment in the other.
         let interval = self.configuration.current().backup_increment_interval;
         let damage_penalty_ms = 2 * time::millis(interval.unwrap_or_default());
         let rank = |it: &Candidate<'_>| {
@@ -581,7 +588,7 @@ impl Backups {
             let details: String = notes.iter().map(|note| format!("; {note}")).collect();
             let advice = if state.level() < FormatLevel::FOUR {
                 "increments begin at format level 4 (`ringfort update raise`)"
-            } else if has_other_clusters && origin.cluster.is_some() {
+            } else if has_other_clusters && selector.cluster.is_some() {
                 "`ringfort backups` shows the times that can be restored, with the full id of each cluster"
             } else if has_other_clusters {
                 "`ringfort backups` shows the times that can be restored; those of another cluster need `--cluster`"
@@ -593,10 +600,10 @@ impl Backups {
             return Err(Reason::NotFound.because(why).into());
         };
 
-        let saved_until_ms = best.moment_ms.max(best.current_at_ms);
-        let is_closer =
-            |base: &&Base| saved_until_ms < base.file_name_ms() && base.file_name_ms() <= at_ms;
-        if let Some(base) = chainless_bases.into_iter().find(is_closer) {
+        let covered_until_ms = best.moment_ms.max(best.current_at_ms);
+        let is_closer_to_target =
+            |base: &&Base| covered_until_ms < base.file_name_ms() && base.file_name_ms() <= at_ms;
+        if let Some(base) = chainless_bases.into_iter().find(is_closer_to_target) {
             return Err(refusal_error(format!(
                 "the increments end at {}, and the full backup {} {} is newer; restore that one by its name, or give the earlier time",
                 time::rfc3339(best.moment_ms),
@@ -627,7 +634,7 @@ impl Backups {
     ) -> Result<Option<Candidate<'b>>, NodeError> {
         let latest_name_ms = at_ms.saturating_add(NAME_TIME_SLACK_MS);
         let history = bases.first().and_then(|base| self.history_of(base, state));
-        let right_epoch = history.and_then(|it| it.epoch_at(at_ms));
+        let preferred_epoch = history.and_then(|it| it.epoch_at(at_ms));
 
         let mut candidates = Vec::new();
         for base in bases {
@@ -642,10 +649,12 @@ impl Backups {
                 continue;
             };
 
-            // If the chain's last increments are missing, `files_for` reports the gap.
+            // A listing cannot show that the chain's last increments are missing. So also consider
+            // the newest file that `history` records. If that file is missing, `files_for` reports
+            // the gap.
             let name = &base.file.name;
-            let known_file_ms = history.and_then(|it| it.newest_file_until(name, at_ms));
-            let moment_ms = listed_moment_ms.max(known_file_ms.unwrap_or(0));
+            let recorded_file_ms = history.and_then(|it| it.newest_file_until(name, at_ms));
+            let moment_ms = listed_moment_ms.max(recorded_file_ms.unwrap_or(0));
             let files = base.files_for(&chain, moment_ms);
             let damage = history.and_then(|it| it.damage_of(name));
             let active_chain = state
@@ -663,9 +672,10 @@ impl Backups {
                 files,
             };
 
-            // No older chain has anything newer than the active chain's increments, so stop here.
+            // Stop at an increment of the active chain in the preferred clock epoch, because no
+            // older chain has a newer moment.
             if active_chain.is_some()
-                && right_epoch == Some(chain.clock_epoch)
+                && preferred_epoch == Some(chain.clock_epoch)
                 && moment_ms > chain.base_ms
             {
                 return Ok(Some(candidate));
@@ -676,21 +686,22 @@ impl Backups {
             }
         }
 
-        // The files of a wrong clock may be dated closer to `at_ms` than the right ones. Without a
-        // history, only the present is known to belong to a certain epoch: the newest.
-        let is_present = at_ms + NAME_TIME_SLACK_MS >= self.cluster.latest_time_ms();
+        // Rank by clock epoch first, because a chain written under a wrong clock may only seem
+        // closer to `at_ms`. The history determines the epoch of `at_ms`. Without a history, the
+        // epoch is known only if `at_ms` is about now: it is then the newest epoch.
+        let is_about_now = at_ms + NAME_TIME_SLACK_MS >= self.cluster.latest_time_ms();
         let newest_epoch = candidates.iter().map(|it| it.clock_epoch).max();
-        let right_epoch = match history {
-            None if is_present => newest_epoch,
-            Some(_) | None => right_epoch,
+        let preferred_epoch = match history {
+            None if is_about_now => newest_epoch,
+            Some(_) | None => preferred_epoch,
         };
-        let rank = |it: &Candidate<'_>| (Some(it.clock_epoch) == right_epoch, it.moment_ms);
+        let rank = |it: &Candidate<'_>| (Some(it.clock_epoch) == preferred_epoch, it.moment_ms);
         Ok(candidates.into_iter().rev().max_by_key(rank))
     }
 
     /// Chooses whose backups to restore, among the `clusters` that have backups. The first rule
     /// that applies decides:
-    /// - If `origin` names a cluster, choose it.
+    /// - If `selector` names a cluster, choose it.
     /// - If this cluster is empty or partly restored, and exactly one cluster has backups, choose
     ///   that one.
     /// - If only other clusters have backups, fail so that the user chooses. Do the same if a whole
@@ -699,18 +710,18 @@ impl Backups {
     fn choose_cluster(
         &self,
         clusters: BTreeSet<&String>,
-        origin: &BackupSelector,
+        selector: &BackupSelector,
         is_whole_restore: bool,
     ) -> Result<String, NodeError> {
-        if let Some(cluster) = &origin.cluster {
+        if let Some(cluster) = &selector.cluster {
             return Ok(cluster.clone());
         }
 
         let this_cluster = self.cluster.identity.cluster.to_string();
         let awaits_restore =
             self.is_cluster_empty() || self.control.state().is_full_restore_unfinished();
-        let may_replace_a_site = is_whole_restore && awaits_restore;
-        if clusters.contains(&this_cluster) && !may_replace_a_site {
+        let may_replace_other_cluster = is_whole_restore && awaits_restore;
+        if clusters.contains(&this_cluster) && !may_replace_other_cluster {
             return Ok(this_cluster);
         }
         match *Vec::from_iter(clusters) {

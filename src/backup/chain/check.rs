@@ -20,8 +20,10 @@ use ringfort_proto::control::chains::{ChainCommand, Destination, Tip};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 
-/// The time between two rounds of checks, as a multiple of the time between two increments.
+/// The checks run in rounds. This is the time between two rounds, as a multiple of the time between
+/// two incremental backups.
 const INCREMENTS_PER_ROUND: u32 = 10;
+/// In S3, all files are verified again once in this many backup intervals.
 const S3_INTERVALS_PER_FULL_CHECK: u32 = 7;
 /// The check pauses after each MiB, so that it reads at most 16 MiB a second.
 const PAUSE_PER_MIB: Duration = Duration::from_micros(62_500);
@@ -46,8 +48,8 @@ impl Backups {
         let state = self.control.state();
         let histories = state.sections.backup_histories.values();
         let damage = histories
-            .flat_map(|it| &it.damage)
-            .max_by_key(|it| it.found_at_ms)?;
+            .flat_map(|history| &history.damage)
+            .max_by_key(|recorded| recorded.found_at_ms)?;
 
         self.is_recent(damage).then(|| damage.description.clone())
     }
@@ -71,7 +73,7 @@ impl Backups {
             description: fault.description,
         };
 
-        self.propose(ChainCommand::ReportDamage {
+        self.propose_chain_command(ChainCommand::ReportDamage {
             destination,
             damage,
         })
@@ -80,17 +82,18 @@ impl Backups {
         Ok(())
     }
 
-    /// Clears a chain's recorded damage if the chain has now been verified past it, up to
-    /// `until_ms`. This happens when an admin puts the files back.
+    /// Handles a chain that was found intact up to `until_ms`. If damage is recorded within that
+    /// part of the chain, the record is cleared. This happens when an admin puts the files back.
     async fn report_intact(&self, base: &Base, until_ms: u64) -> Result<(), NodeError> {
         let (destination, base_name) = (base.place().destination(), base.file.name.clone());
         let state = self.control.state();
         let history = state.sections.backup_histories.get(&destination);
-        let damage = history.and_then(|it| it.damage_of(&base_name));
-        if damage.is_none_or(|it| it.intact_until_ms >= until_ms) {
+        let damage =
+            history.and_then(|destination_history| destination_history.damage_of(&base_name));
+        if damage.is_none_or(|recorded| recorded.intact_until_ms >= until_ms) {
             return Ok(());
         }
-        self.propose(ChainCommand::ClearDamage {
+        self.propose_chain_command(ChainCommand::ClearDamage {
             destination,
             base_name,
         })
@@ -132,54 +135,60 @@ impl Backups {
     async fn check_destination(
         self: &Arc<Self>,
         destination: Destination,
-        checked: &mut DestinationProgress,
+        progress: &mut DestinationProgress,
     ) -> Result<(), NodeError> {
         let state = self.control.state();
         let active_chain = state.sections.backup_chains.active(destination);
-        let own_tip = active_chain
+        let locally_written_tip = active_chain
             .filter(|(_, chain, _)| chain.writer == self.cluster.identity.node)
             .map(|(_, _, tip)| tip);
 
         let interval = self.configuration.current().backup_interval;
-        let (period, checks_old_chains) = match destination {
+        let (full_check_period, checks_old_chains) = match destination {
             Destination::Directory => (interval, true),
-            Destination::S3 => (interval * S3_INTERVALS_PER_FULL_CHECK, own_tip.is_some()),
+            Destination::S3 => (
+                interval * S3_INTERVALS_PER_FULL_CHECK,
+                locally_written_tip.is_some(),
+            ),
         };
         let now_ms = self.cluster.latest_time_ms();
-        let period_of = |at_ms: u64| at_ms.checked_div(time::millis(period));
+        let period_number = |at_ms: u64| at_ms.checked_div(time::millis(full_check_period));
         let is_full_check =
-            checks_old_chains && period_of(now_ms) != period_of(checked.last_round_ms);
+            checks_old_chains && period_number(now_ms) != period_number(progress.last_round_ms);
 
-        if own_tip.is_some_and(|tip| {
-            checked
+        if locally_written_tip.is_some_and(|tip| {
+            progress
                 .base_name
                 .as_ref()
                 .is_some_and(|name| *name != tip.base_name)
         }) {
-            checked.verified_until_ms = 0;
+            progress.verified_until_ms = 0;
         }
-        let has_new_files = own_tip.is_some_and(|tip| tip.newest_ms > checked.verified_until_ms);
+        let has_new_files =
+            locally_written_tip.is_some_and(|tip| tip.newest_ms > progress.verified_until_ms);
         if is_full_check || has_new_files {
             let since_ms = if is_full_check {
                 0
             } else {
-                checked.verified_until_ms
+                progress.verified_until_ms
             };
             let bases = self.own_bases(destination).await?;
-            if let Some(tip) = own_tip {
+            if let Some(tip) = locally_written_tip {
                 self.check_active_chain(&bases, destination, tip, since_ms)
                     .await?;
-                checked.verified_until_ms = tip.newest_ms;
-                checked.base_name = Some(tip.base_name.clone());
+                progress.verified_until_ms = tip.newest_ms;
+                progress.base_name = Some(tip.base_name.clone());
             }
 
             let is_inactive_and_due = |base: &&Base| {
-                is_full_check && own_tip.is_none_or(|tip| tip.base_name != base.file.name)
+                is_full_check
+                    && locally_written_tip.is_none_or(|tip| tip.base_name != base.file.name)
             };
             for base in Vec::from_iter(bases.iter().filter(is_inactive_and_due)) {
                 let history = self.history_of(base, &state);
-                let newest_ms =
-                    history.and_then(|it| it.newest_file_until(&base.file.name, u64::MAX));
+                let newest_ms = history.and_then(|destination_history| {
+                    destination_history.newest_file_until(&base.file.name, u64::MAX)
+                });
                 self.check_chain(base, newest_ms, 0).await?;
             }
             if is_full_check {
@@ -190,12 +199,12 @@ impl Backups {
         if checks_old_chains && !is_full_check {
             self.recheck_damaged_increments(destination, &state).await?;
         }
-        checked.last_round_ms = now_ms;
+        progress.last_round_ms = now_ms;
         Ok(())
     }
 
-    /// Reports the chains whose base is not among `bases`. Pruning cannot cause that, because it
-    /// deletes a chain before its base.
+    /// Reports damage for each chain whose increments exist but whose base is not among `bases`.
+    /// Pruning cannot cause that, because it deletes the increments before the base.
     async fn check_for_lost_bases(
         &self,
         destination: Destination,
@@ -203,7 +212,7 @@ impl Backups {
         bases: &[Base],
     ) -> Result<(), NodeError> {
         let history = state.sections.backup_histories.get(&destination);
-        let Some((history, other_base)) = history.zip(bases.first()) else {
+        let Some((history, template_base)) = history.zip(bases.first()) else {
             return Ok(());
         };
 
@@ -213,7 +222,7 @@ impl Backups {
                 continue;
             }
 
-            let mut base = other_base.clone();
+            let mut base = template_base.clone();
             name.clone_into(&mut base.file.name);
             if self.list_chain(&base).await?.is_some() {
                 let fault = ChainFault {
@@ -317,7 +326,8 @@ impl Backups {
             match self.matches_checksum(base, file).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(Some(base.damaged_file_fault(file))),
-                // An error of S3 is usually an outage, and a chain may have been pruned meanwhile.
+                // A read error is not damage in two cases: in S3, where it usually means an outage,
+                // and if the chain has been pruned since it was listed.
                 Err(error)
                     if base.place() == BackupPlace::S3
                         || self.list_chain(base).await?.is_none() =>
@@ -365,7 +375,10 @@ impl Worker<CheckProgress> for Backups {
     const NAME: &str = "backup checks";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, CheckProgress(progress): &mut CheckProgress) -> Wake {
+    async fn work(
+        self: &Arc<Self>,
+        CheckProgress(progress_by_destination): &mut CheckProgress,
+    ) -> Wake {
         let Some(interval) = self.configuration.current().backup_increment_interval else {
             return Wake::SettingsChange;
         };
@@ -375,7 +388,7 @@ impl Worker<CheckProgress> for Backups {
             // After a restart, assume that the previous process verified all files that are older
             // than one round.
             let now_ms = self.cluster.latest_time_ms();
-            let checked = progress
+            let progress = progress_by_destination
                 .entry(destination)
                 .or_insert_with(|| DestinationProgress {
                     verified_until_ms: now_ms.saturating_sub(time::millis(round_interval)),
@@ -383,12 +396,13 @@ impl Worker<CheckProgress> for Backups {
                     last_round_ms: now_ms,
                 });
 
-            // The worker also wakes whenever the control state changes, as with each increment.
+            // Check whether a round is due, because the worker also wakes between rounds. Every
+            // change of the control state wakes it, including each incremental backup.
             let is_due =
-                now_ms.abs_diff(checked.last_round_ms) >= time::millis(round_interval - interval);
+                now_ms.abs_diff(progress.last_round_ms) >= time::millis(round_interval - interval);
             if is_due
                 && self.chain_settings_digest(destination).is_some()
-                && let Err(error) = Box::pin(self.check_destination(destination, checked)).await
+                && let Err(error) = Box::pin(self.check_destination(destination, progress)).await
             {
                 tracing::warn!(%error, ?destination, "a backup could not be verified");
                 worker::record_error(&error);

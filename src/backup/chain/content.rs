@@ -1,5 +1,6 @@
 //! Writes an increment: an incremental backup with the changes since the previous backup of its
-//! chain. A chain is a full backup followed by increments. The module `format` describes the lines.
+//! chain. A chain is a full backup followed by increments. The file consists of gzipped JSON lines,
+//! which the module `format` describes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,12 +34,12 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::export;
 use ringfort_transfer::import::exported::{self, JsonWhitespace};
 
-/// The number of entries at which `SavedContent::files` is cleared. It is checked once per batch of
-/// files.
-const REMEMBERED_FILES_MAX: usize = 4096;
+/// `SavedContent::files` is cleared once it has this many entries. Its size is checked only once
+/// per batch of files.
+const SAVED_FILES_MAX: usize = 4096;
 /// Records with strong (linearizable) fields are read this many at a time, because each may be
 /// large.
-const JOINED_KEYS_MAX: usize = 32;
+const JOINED_RECORDS_PER_READ: usize = 32;
 
 /// Everything in a backup that comes from the control state.
 pub(super) struct Definitions {
@@ -76,7 +77,7 @@ impl Definitions {
         // The order of `buckets` depends on their sizes, which must not count as a change.
         let headers: BTreeMap<_, _> = buckets
             .iter()
-            .map(|it| (it.bucket.id, it.header_with_id()))
+            .map(|planned| (planned.bucket.id, planned.header_with_id()))
             .collect();
         let record = SavedDefinitions {
             buckets: headers.into_values().collect(),
@@ -113,10 +114,12 @@ enum BucketRole<'s> {
     ChangeLog,
 }
 
-/// Returns the role of each stored bucket whose changed keys must be saved. These are the buckets
-/// whose values the chain already holds, their internal buckets, and the change logs of all
-/// `buckets`.
-fn roles<'s>(
+/// Returns the role of each stored bucket whose changed keys must be saved:
+/// - the buckets whose values the chain already holds, according to `tip` (the chain's latest
+///   state);
+/// - the internal buckets that belong to those buckets;
+/// - the change logs of all `buckets`.
+fn bucket_roles<'s>(
     state: &'s State,
     buckets: &'s [PlannedBucket],
     tip: &Tip,
@@ -147,46 +150,50 @@ fn roles<'s>(
             );
         }
 
-        let companions = [
+        let internal_buckets = [
             (
                 state.buckets.get(&refused_states_bucket(bucket.id)),
                 Section::Refused,
             ),
             (state.archives_bucket_of(bucket.id), Section::Archives),
         ];
-        for (companion, section) in companions {
-            roles.extend(
-                companion.map(|it| (it.id, BucketRole::Values(bucket_name, bucket, section))),
-            );
+        for (internal_bucket, section) in internal_buckets {
+            roles.extend(internal_bucket.map(|internal| {
+                (
+                    internal.id,
+                    BucketRole::Values(bucket_name, bucket, section),
+                )
+            }));
         }
     }
     roles
 }
 
 /// Writes one increment into a stream.
-pub(super) struct Content<'c> {
+pub(super) struct IncrementWriter<'c> {
     pub backups: &'c Backups,
     pub snapshot: &'c Arc<Snapshot>,
     pub at_ms: u64,
     pub output: BucketOutput<'c>,
     pub saved: &'c mut SavedContent,
-    /// `None` only while a blocking thread has it.
+    /// The compressing writer. It is `None` only while it is lent to a blocking thread.
     pub writer: Option<Writer>,
-    pub lines: Lines,
+    pub lines: LineBuffer,
 }
 
 /// A buffer of lines that are not compressed yet, and the state of the output so far.
 #[derive(Default)]
-pub(super) struct Lines {
+pub(super) struct LineBuffer {
     text: Vec<u8>,
-    /// The bucket and section that value lines belong to.
+    /// The bucket and section that the last `Record::Rows` line opened. The value lines that follow
+    /// belong to them.
     section: Option<(BucketId, Section)>,
     /// For each bucket id, the newest timestamp among the values added so far.
     highest_ms: BTreeMap<u32, u64>,
-    has_begun: bool,
+    has_sent_first_chunk: bool,
 }
 
-impl Lines {
+impl LineBuffer {
     fn add_record(&mut self, record: &Record) -> Result<(), NodeError> {
         format::append_line(&mut self.text, record).map_err(backup_io_error)
     }
@@ -226,7 +233,7 @@ impl Lines {
     }
 }
 
-impl Content<'_> {
+impl IncrementWriter<'_> {
     /// Writes all changes since the chain's `tip` to the output stream. If there are none, sends
     /// nothing. Otherwise the first chunk is empty, and signals that an increment follows.
     pub async fn write(
@@ -244,12 +251,12 @@ impl Content<'_> {
 
         for planned in buckets
             .iter()
-            .filter(|it| !tip.buckets.contains(&it.bucket.id))
+            .filter(|planned| !tip.buckets.contains(&planned.bucket.id))
         {
             Box::pin(self.write_whole_bucket(planned)).await?;
         }
 
-        let roles = roles(state, buckets, tip);
+        let roles = bucket_roles(state, buckets, tip);
         while let Some(batch) = changes
             .next_batch(|bucket| roles.contains_key(&bucket))
             .await?
@@ -270,7 +277,7 @@ impl Content<'_> {
             self.flush().await?;
         }
 
-        if !self.lines.has_begun {
+        if !self.lines.has_sent_first_chunk {
             return Ok(());
         }
         let highest_ms = std::mem::take(&mut self.lines.highest_ms);
@@ -310,7 +317,7 @@ impl Content<'_> {
                         .all
                         .get(name)
                         .into_iter()
-                        .flat_map(|it| &it.versions);
+                        .flat_map(|document| &document.versions);
                     for version in versions.filter(|version| version.number == *number) {
                         let line = self
                             .backups
@@ -394,13 +401,13 @@ impl Content<'_> {
             .strong_fields(bucket.id)
             .ok_or(NodeError::BucketGone)?;
 
-        for rows in rows.chunks(JOINED_KEYS_MAX) {
-            let mut parts = Vec::new();
+        for rows in rows.chunks(JOINED_RECORDS_PER_READ) {
+            let mut key_pairs = Vec::new();
             for (key, _) in rows {
                 let key = Key::new(key.user_key().to_vec())?;
-                parts.push([bucket.id, strong_bucket.id].map(|id| IndexKey::new(id, &key)));
+                key_pairs.push([bucket.id, strong_bucket.id].map(|id| IndexKey::new(id, &key)));
             }
-            let objects = changes.read(parts.as_flattened()).await?;
+            let objects = changes.read(key_pairs.as_flattened()).await?;
 
             let join = |[key, strong_key]: [IndexKey; 2]| {
                 let record = map::with_strong_fields(
@@ -411,7 +418,7 @@ impl Content<'_> {
                 );
                 (key, record)
             };
-            let records: Vec<_> = parts.into_iter().map(join).collect();
+            let records: Vec<_> = key_pairs.into_iter().map(join).collect();
             self.add_values(bucket_name, bucket, Section::Values, &records)?;
             self.flush().await?;
         }
@@ -424,7 +431,7 @@ impl Content<'_> {
         rows: &[(IndexKey, Object)],
     ) -> Result<(), NodeError> {
         let files = &self.backups.files;
-        if self.saved.files.len() >= REMEMBERED_FILES_MAX {
+        if self.saved.files.len() >= SAVED_FILES_MAX {
             self.saved.files.clear();
         }
 
@@ -510,9 +517,10 @@ impl Content<'_> {
         Ok(())
     }
 
-    /// Returns the writer, with all pending lines in it.
+    /// Writes the pending lines and returns the writer. The first call also sends the empty chunk
+    /// that announces the increment.
     async fn take_writer(&mut self) -> Result<Writer, NodeError> {
-        if !std::mem::replace(&mut self.lines.has_begun, true) {
+        if !std::mem::replace(&mut self.lines.has_sent_first_chunk, true) {
             send(self.output.chunk_tx, Bytes::new()).await?;
         }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use super::content::{Content, Definitions, Lines, SavedContent};
+use super::content::{Definitions, IncrementWriter, LineBuffer, SavedContent};
 use crate::format::{INCREMENT_FORMAT, IncrementHeader, Record, Writer};
 use crate::pace::Throttle;
 use crate::progress::{JobStep, Jobs};
@@ -25,16 +25,18 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 
 /// How often a node checks whether it must extend or end a chain.
-const WATCH_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The retry delay after the first failure. It doubles with each further failure, up to the
 /// interval between increments.
 const RETRY_DELAY_MS: u64 = 2000;
 
+/// The counters for the metrics about backup chains.
 #[derive(Default)]
 pub(crate) struct Counters {
     pub increments: AtomicU64,
     pub increment_bytes: AtomicU64,
     pub failures: AtomicU64,
+    /// The bytes of backup files that were read to verify their checksums.
     pub checked_bytes: AtomicU64,
 }
 
@@ -50,8 +52,8 @@ impl Counters {
 struct WorkerState {
     failure_count: u32,
     retry_at: Option<Instant>,
-    /// What this node's increments have already saved, with the chain's id and revision after the
-    /// last of them. It is discarded if the chain has changed since.
+    /// A record of what this node's increments have saved, tagged with the chain's `(id, revision)`
+    /// after the latest of them. The record is discarded if the tag no longer matches the chain.
     saved: Option<((u64, u64), SavedContent)>,
 }
 
@@ -79,8 +81,8 @@ impl Backups {
         let mut wake = Wake::ControlChange;
 
         for (id, chain) in state.sections.backup_chains.of(destination) {
-            let conditions = self.conditions(id, chain);
-            wake = Wake::ControlChangeOrTick(WATCH_INTERVAL);
+            let conditions = self.chain_conditions(id, chain);
+            wake = Wake::ControlChangeOrTick(CHECK_INTERVAL);
 
             match chain.next_step(&conditions) {
                 ChainStep::ExtendAt(due_ms) if !state.is_full_restore_unfinished() => {
@@ -99,7 +101,7 @@ impl Backups {
                         .await;
                         return Wake::Now;
                     }
-                    if delay < WATCH_INTERVAL {
+                    if delay < CHECK_INTERVAL {
                         return Wake::After(delay);
                     }
                 }
@@ -120,7 +122,10 @@ impl Backups {
 
     async fn end_chain(&self, id: u64, chain: &Chain) {
         let revision = Some(chain.revision);
-        match self.propose(ChainCommand::End { id, revision }).await {
+        match self
+            .propose_chain_command(ChainCommand::End { id, revision })
+            .await
+        {
             Ok(()) => self.coverage.backup_needed.notify_one(),
             Err(error) => worker::record_error(&error),
         }
@@ -134,7 +139,7 @@ impl Backups {
         worker_state: &mut WorkerState,
     ) {
         let mut saved = match worker_state.saved.take() {
-            Some((position, saved)) if position == (id, chain.revision) => saved,
+            Some((tag, saved)) if tag == (id, chain.revision) => saved,
             Some(_) | None => SavedContent::default(),
         };
 
@@ -182,12 +187,13 @@ impl Backups {
             previous_ms: tip.newest_ms,
         };
 
-        // Give up if the chain has meanwhile advanced or ended, because nodes may then have purged
-        // tombstones that this increment needs. The snapshot's view shows such a change if any node
-        // had seen it when the snapshot was taken.
         let state = &snapshot.view.state;
+        // The empty change recomputes the settings from the cluster's latest state.
         self.configuration.change_machine_config(|_| {});
         let encryption_keys = self.configuration.current().backup_keys.clone();
+        // Give up if the chain has meanwhile advanced or ended, because nodes may then have purged
+        // tombstones that this increment needs. `state` shows such a change if any node had seen it
+        // when the snapshot was taken.
         if state.sections.backup_chains.by_id.get(&id) != Some(chain)
             || self.chain_settings_digest(chain.destination) != Some(tip.settings_digest)
             || link.at_ms <= chain.current_at_ms
@@ -222,19 +228,20 @@ impl Backups {
                 row_weight: 0,
                 has_values: &OnceLock::new(),
             };
-            let content = Content {
+            let content = IncrementWriter {
                 backups: self,
                 snapshot: &snapshot,
                 at_ms: link.at_ms,
                 output,
                 saved,
                 writer: Some(self.increment_writer(link)?),
-                lines: Lines::default(),
+                lines: LineBuffer::default(),
             };
 
             let result = Box::pin(content.write(tip, &buckets, definitions, &mut changes)).await;
-            // If the channel is closed, `store` has failed. Return `Ok`, so that the error from
-            // `store` is reported instead of this one.
+            // Abort the `store` future after an error. If the channel is already closed, `store`
+            // has failed first. Return `Ok` in that case, so that the error from `store` is
+            // reported.
             if result.is_err()
                 && chunk_tx
                     .send(Err(io::ErrorKind::Interrupted.into()))
@@ -246,7 +253,8 @@ impl Backups {
             result
         };
         let store = async {
-            let Some(Ok(_start)) = chunks.recv().await else {
+            // An empty first chunk marks the start. It is sent only if there is something to save.
+            let Some(Ok(_start_marker)) = chunks.recv().await else {
                 return Ok(None);
             };
             self.store_increment(
@@ -277,7 +285,8 @@ impl Backups {
             served_requests,
             tip: Some(next_tip),
         });
-        self.propose(ChainCommand::Advance { id, chain }).await
+        self.propose_chain_command(ChainCommand::Advance { id, chain })
+            .await
     }
 
     /// Returns a writer that already holds the increment's header line.

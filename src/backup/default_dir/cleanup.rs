@@ -20,7 +20,8 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Backups {
-    /// Runs `delete`, which returns how many default backups it has deleted for lack of space.
+    /// Runs `delete` on a blocking thread, and logs a failure. `delete` must return the number of
+    /// default backups that it deleted for lack of space.
     pub(crate) async fn delete_default_backups(
         &self,
         delete: impl FnOnce() -> io::Result<usize> + Send + 'static,
@@ -86,7 +87,7 @@ impl Worker<LastCleanup> for Backups {
             _ => None,
         };
         self.delete_default_backups(move || {
-            delete_before_ms.map_or(Ok(()), |at_ms| dir.remove_older_than(at_ms))?;
+            delete_before_ms.map_or(Ok(()), |cutoff_ms| dir.remove_older_than(cutoff_ms))?;
             dir.reclaim()
         })
         .await;

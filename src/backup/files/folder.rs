@@ -29,7 +29,7 @@ pub(crate) fn of_base(base_path: &Path) -> PathBuf {
     base_path.with_file_name(chain_files::folder_of(&name))
 }
 
-/// The names and sizes of a folder's files. Does blocking I/O.
+/// The names and sizes of a folder's entries that begin with `ringfort-`. Does blocking I/O.
 pub(crate) fn list(folder: &Path) -> io::Result<Vec<(String, u64)>> {
     files::file_sizes(folder, |name| name.starts_with("ringfort-"))
 }
@@ -37,8 +37,8 @@ pub(crate) fn list(folder: &Path) -> io::Result<Vec<(String, u64)>> {
 /// Creates a chain's folder with the checksum of its base. Does blocking I/O.
 pub(crate) fn create(base_path: &Path, time: BaseTime, digest: &FileDigest) -> io::Result<()> {
     let folder = of_base(base_path);
-    let parent = base_path.with_file_name(INCREMENTS_FOLDER);
-    for dir in [&parent, &folder] {
+    let increments_dir = base_path.with_file_name(INCREMENTS_FOLDER);
+    for dir in [&increments_dir, &folder] {
         if !dir.is_dir() {
             data_dir::create_private_dir(dir)?;
         }
@@ -77,13 +77,13 @@ pub(crate) fn remove(folder: &Path) -> io::Result<()> {
 pub(crate) struct FolderSizeCache(Arc<Mutex<BTreeMap<PathBuf, (SystemTime, u64)>>>);
 
 impl FolderSizeCache {
-    /// The folders and partial increments of a backup directory, with their sizes. Does blocking
-    /// I/O.
+    /// Returns the size of each chain's folder and each partially written increment in the backup
+    /// directory `dir`. Does blocking I/O.
     pub fn measure(&self, dir: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
-        let parent = dir.join(INCREMENTS_FOLDER);
+        let increments_dir = dir.join(INCREMENTS_FOLDER);
         let mut measured = BTreeMap::new();
-        for (name, _) in list(&parent)? {
-            let path = parent.join(name);
+        for (name, _) in list(&increments_dir)? {
+            let path = increments_dir.join(name);
             let metadata = match path.metadata() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 metadata => metadata?,
@@ -100,7 +100,7 @@ impl FolderSizeCache {
         }
 
         let mut cache = self.0.lock();
-        cache.retain(|path, _| !path.starts_with(&parent));
+        cache.retain(|path, _| !path.starts_with(&increments_dir));
         cache.extend(measured.clone());
         Ok(measured
             .into_iter()
@@ -115,7 +115,7 @@ impl Backups {
         &self,
         schedule: &Schedule,
         base_name: &str,
-        link: Link,
+        chain_position: Link,
         is_encrypted: bool,
         mut chunks: BodyChunks,
     ) -> Result<u64, NodeError> {
@@ -154,7 +154,7 @@ impl Backups {
                 file.sync_all()?;
                 fs::rename(
                     &partial_path,
-                    folder.join(link.name(Some(digest.checksum()), is_encrypted)),
+                    folder.join(chain_position.name(Some(digest.checksum()), is_encrypted)),
                 )?;
                 files::sync_dir(&folder).map(|()| digest.bytes)
             };

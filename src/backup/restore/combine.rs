@@ -46,7 +46,8 @@ struct OpenBucket {
 }
 
 /// The phases of the output, in order. `Parts` writes the records outside buckets: access rights,
-/// fleets, the app, and the versions of documents.
+/// fleets, the app, and the versions of documents. `Undelivered` writes the changes that are still
+/// to be sent to sinks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Parts,
@@ -56,17 +57,19 @@ enum Phase {
 
 /// Copies the base line by line, and merges in the increments that the [`Overlay`] has collected.
 pub(super) struct Combiner {
+    /// The combined changes of all increments.
     overlay: Overlay,
     output: Output,
+    /// The point in time that is being restored.
     at_ms: u64,
-    /// The buckets to write, or `None` for all. Changes that sinks have not delivered yet are
-    /// written only if this is `None`.
+    /// The buckets to write, or `None` for all. If it is `None`, the output also includes the
+    /// changes that are still to be sent to a sink (an external consumer of changes).
     selection: Option<BTreeSet<String>>,
     phase: Phase,
     /// `None` between buckets, and while a bucket of the base is being skipped.
     bucket: Option<OpenBucket>,
     /// The ids of the base's buckets, by name.
-    base_ids: BTreeMap<String, u32>,
+    base_bucket_ids: BTreeMap<String, u32>,
     /// The buckets seen so far that exist at `at_ms`, by name. Includes those outside `selection`.
     bucket_headers: BTreeMap<String, BucketHeader>,
 }
@@ -89,7 +92,7 @@ impl Combiner {
             selection,
             phase: Phase::Parts,
             bucket: None,
-            base_ids: BTreeMap::new(),
+            base_bucket_ids: BTreeMap::new(),
             bucket_headers: BTreeMap::new(),
         }
     }
@@ -182,7 +185,7 @@ impl Combiner {
 
     fn begin_base_bucket(&mut self, base_header: BucketHeader) -> io::Result<()> {
         self.enter_phase(Phase::Buckets)?;
-        self.base_ids.insert(
+        self.base_bucket_ids.insert(
             base_header.name.clone(),
             base_header.id.ok_or_else(malformed_error)?,
         );
@@ -259,9 +262,10 @@ impl Combiner {
                     .try_for_each(|heading| output.write_record(heading))?;
                 output.write_lines(lines)
             })?;
-            if let (Section::Values, Some(&highest_ms)) =
-                (section, overlay.highest_ms.get(&bucket.id))
-            {
+            if let (Section::Values, Some(&highest_ms)) = (
+                section,
+                overlay.highest_version_ms_by_bucket.get(&bucket.id),
+            ) {
                 output.write_record(&Record::Versions { highest_ms })?;
             }
         }
@@ -272,7 +276,7 @@ impl Combiner {
         let Some(bucket) = &self.bucket else {
             return Ok(());
         };
-        let (key, _) = format::key_and_is_deletion(text).ok_or_else(malformed_error)?;
+        let (key, _) = format::parse_key_and_deletion_flag(text).ok_or_else(malformed_error)?;
         if self.overlay.has_row(bucket.id, bucket.section, &key)? {
             return Ok(());
         }
@@ -299,7 +303,10 @@ impl Combiner {
 
         // A strongly consistent key keeps its undelivered changes in its own outbox. An increment
         // that holds the key also holds that outbox, which supersedes the one in the base.
-        let is_superseded = match (change.outbox_key(), self.base_ids.get(&change.bucket)) {
+        let is_superseded = match (
+            change.outbox_key(),
+            self.base_bucket_ids.get(&change.bucket),
+        ) {
             (Some(key), Some(bucket)) => self.overlay.has_row(*bucket, Section::Values, &key)?,
             _ => self.overlay.has_undelivered(&change)?,
         };
@@ -317,12 +324,12 @@ fn write_if_undelivered(
     output: &mut Output,
     change: SavedChange,
 ) -> io::Result<()> {
-    let has_feed = overlay.definitions.as_ref().is_none_or(|definitions| {
+    let is_still_subscribed = overlay.definitions.as_ref().is_none_or(|definitions| {
         change
             .feed
             .is_some_and(|feed| definitions.feeds.contains(&feed))
     });
-    if has_feed && !overlay.delivered.contains(&change) {
+    if is_still_subscribed && !overlay.delivered.contains(&change) {
         output.write_record(&Record::Undelivered(change))?;
     }
     Ok(())

@@ -70,7 +70,8 @@ pub(super) struct Contents {
     pub(super) header: Option<BackupHeader>,
     pub(super) configuration: SavedConfiguration,
     pub(super) buckets: Vec<SavedBucket>,
-    /// The lines with changes that sinks had not delivered.
+    /// The lines with the changes that sinks (change feeds) had not delivered when the backup was
+    /// made.
     pub(super) undelivered_lines: Range<Position>,
     /// The (sink, bucket) pairs that have undelivered changes.
     pub(super) undelivered_sink_buckets: BTreeSet<(String, String)>,
@@ -79,8 +80,8 @@ pub(super) struct Contents {
     pub(super) fleets: Vec<SavedFleet>,
     /// The app's package; empty if none is to be restored.
     pub(super) app_package: Vec<u8>,
-    /// If this node decrypted the upload: the public keys that correspond to the private key it
-    /// used. Empty if the upload was not encrypted.
+    /// The public keys of the private key that decrypted the upload. Empty if the upload was not
+    /// encrypted.
     pub(super) public_keys: Vec<String>,
 }
 

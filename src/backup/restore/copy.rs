@@ -79,6 +79,7 @@ impl Backups {
             .control
             .submit(caller, Command::Restore(RestoreCommand::Promote))
             .await?;
+        // An empty change recomputes the effective settings from the new cluster state.
         self.configuration.change_machine_config(|_| {});
         Ok(outcome == Applied::Changed)
     }
@@ -100,6 +101,7 @@ impl Backups {
         self.control
             .submit(caller, Command::Restore(RestoreCommand::MarkCopy(copy)))
             .await?;
+        // An empty change recomputes the effective settings from the new cluster state.
         self.configuration.change_machine_config(|_| {});
         Ok(())
     }

@@ -151,9 +151,10 @@ impl Backups {
             .map(drop)
     }
 
-    /// Attaches the buckets whose data is restored (`filled_buckets`) to their sinks, creating any
-    /// sink that is missing. A sink delivers a bucket's changes to an external consumer. Call this
-    /// just before the buckets are opened to clients. Returns the attached (sink, bucket) pairs.
+    /// Attaches `filled_buckets`, the buckets whose data is restored, to their sinks. A sink
+    /// delivers a bucket's changes to an external consumer, and is created if it is missing. Call
+    /// this just before the buckets are opened to clients. Returns the attached (sink, bucket)
+    /// pairs.
     pub(super) async fn restore_sinks(
         &self,
         caller: &Caller,
@@ -239,10 +240,9 @@ impl Backups {
                         continue;
                     }
 
-                    // An admin of this cluster has the same name as a saved user, so assume that
-                    // they are the same person. Give the admin the saved user's id, because the app
-                    // has stored data under that id. The id is derived from the user's creation
-                    // time.
+                    // Assume that the existing admin and the backup's user of the same name are one
+                    // person. Give the admin the backed-up user's id, because the app has stored
+                    // data under that id. A user id is derived from `created_ms`.
                     let command = Command::RestoreUserId {
                         name: name.clone(),
                         created_ms: user.created_ms,

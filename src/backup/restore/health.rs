@@ -24,6 +24,7 @@ impl Backups {
             // learn of its interruption only through this node's alarm.
             .min_by_key(|(node, _)| *node != this_node)?;
 
+        // A closed bucket is one that refuses requests until its restore has finished.
         let (closed_bucket_list, abort_instructions) = match restore.replaced_bucket() {
             Some(name) => (
                 restore::quoted_list([name]),

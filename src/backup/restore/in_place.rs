@@ -16,9 +16,9 @@ use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::index::INDEXES_MAX;
 use ringfort_runtime::error::NodeError;
 
-/// Added to the timestamp floor (the lower bound for new writes) that the staging bucket inherits,
-/// so that its writes are newer than the replaced bucket's. Each of the replaced bucket's writes
-/// advanced the hybrid logical clock a little past the floor.
+/// How far the staging bucket's timestamp floor (the lower bound for new writes) lies above the
+/// replaced bucket's. The replaced bucket's writes each advanced the hybrid logical clock a little
+/// past its floor, and the staging bucket's writes must be newer than all of them.
 const TIMESTAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
@@ -27,10 +27,11 @@ impl RestoreOptions {
     /// target bucket does not exist, or was left half filled by an interrupted restore.
     pub(super) fn redirect_to_staging(mut self, state: &State) -> (Self, Option<String>) {
         let is_replaceable = |name: &&str| {
-            let is_closed = state
+            let is_closed_by_restore = state
                 .unfinished_restores()
                 .any(|restore| restore.closed_buckets.contains(*name));
-            state.buckets.contains_key(*name) && (!is_closed || state.is_being_replaced(name))
+            state.buckets.contains_key(*name)
+                && (!is_closed_by_restore || state.is_being_replaced(name))
         };
         let replaced_bucket = if self.replaces_existing {
             self.target_bucket()
@@ -66,9 +67,9 @@ pub(super) fn adopt_existing_definition(
     // its newer values back, and so undo the restore.
     state.check_not_linked(name)?;
 
-    // A *recovered* bucket is one whose definition was lost and rebuilt from its values. It has no
-    // indexes, so `ALARMS_INDEX` cannot show whether it holds app objects (stateful instances of
-    // the app's classes). Assume that it does.
+    // A bucket of app objects (stateful instances of the app's classes) has `ALARMS_INDEX`. A
+    // *recovered* bucket, whose lost definition was rebuilt from its values, has no indexes at all.
+    // Assume that it holds app objects.
     let backup_has_objects =
         saved_header.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved_header.name);
     // A recovered bucket's kind is a guess. A `siblings` bucket looks like an `lww` (last write
@@ -119,8 +120,8 @@ pub(super) fn adopt_existing_definition(
     Ok(())
 }
 
-/// The staging bucket's lower bound for version timestamps, inherited from the bucket `name`.
-/// `None` if that bucket has no bound.
+/// The staging bucket's timestamp floor, inherited from the bucket `name`. `None` if that bucket
+/// has no floor.
 pub(super) fn inherited_min_timestamp_ms(state: &State, name: &str) -> Option<u64> {
     let min_timestamp = state.timestamp_floor(state.buckets.get(name)?.id)?;
     Some((min_timestamp.0 >> 16).saturating_add(TIMESTAMP_MARGIN_MS))
@@ -156,9 +157,13 @@ impl Backups {
             " --key KEY_FILE"
         };
         let state = self.control.state();
-        let needs_held_app =
+        let needs_hold_app_option =
             state.holds_app_objects(name) && state.any_bucket_writable_by_objects().is_some();
-        let hold_option = if needs_held_app { " --hold-app" } else { "" };
+        let hold_option = if needs_hold_app_option {
+            " --hold-app"
+        } else {
+            ""
+        };
 
         report.notes.push(format!(
             "to undo this, run `ringfort restore --at {at} --bucket {name} --replace{hold_option}{key_option}`"
@@ -185,7 +190,8 @@ impl Restore {
         let deletes_result = sinks.deletes_for_dropped_keys(name, staging_id).await;
         sinks.check_outboxes_empty(name).await?;
         self.lock.finish(filled_buckets).await?;
-        // Otherwise a restore to any time in the next minute would bring the replaced content back.
+        // Request an incremental backup now. Until the next one, a point-in-time restore would
+        // bring the replaced content back.
         self.backups.request_increment().await;
 
         // Send the deletes only after the switch has succeeded. Otherwise consumers could delete

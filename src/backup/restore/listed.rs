@@ -40,6 +40,7 @@ pub enum BackgroundRestore {
     Ended(Result<RestoreReport, Arc<NodeError>>),
 }
 
+/// Why a chunk of a backup file could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChunkError {
     #[error(transparent)]

@@ -30,8 +30,8 @@ const UNDELIVERED_TAG: u8 = u8::MAX - 1;
 /// The first byte of an index key for a change in an outbox. An outbox holds the undelivered
 /// changes of one strongly consistent key.
 const OUTBOX_TAG: u8 = u8::MAX - 2;
-/// The first byte of a row's index entry if the entry holds a byte range of the spool file. Any
-/// other row has either its JSON line, which begins with `{`, or an empty entry if it is deleted.
+/// Marks a row's index entry as a byte range of the spool file. The first byte distinguishes three
+/// kinds of entry: this tag, `{` for a JSON line stored inline, or no byte for a deleted row.
 const SPOOLED_TAG: u8 = 0;
 
 /// Deletes the temporary indexes that a crash has left.
@@ -50,23 +50,29 @@ struct TempDir(PathBuf);
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        let _removed_at_the_next_start = fs::remove_dir_all(&self.0);
+        // Ignore an error, because `remove_leftovers` deletes the directory at the next start.
+        let _remove_result = fs::remove_dir_all(&self.0);
     }
 }
 
+/// The merged content of the increments, which overrides that of the base.
 pub(super) struct Overlay {
     /// Declared before `_dir`, so that it is closed first.
     index: FjallIndex,
     _dir: TempDir,
-    /// Holds the lines of files and parts, which may be too large for the index.
+    /// An append-only temporary file for the lines of file rows and of parts, which may be too
+    /// large for the index.
     spool: File,
     spool_bytes: u64,
+    /// The byte range of each part in `spool`.
     parts: BTreeMap<Part, Range<u64>>,
     /// The newest definitions. `None` if they have not changed since the base.
     pub definitions: Option<SavedDefinitions>,
     /// The highest version timestamp in each bucket, by bucket id.
-    pub highest_ms: BTreeMap<u32, u64>,
+    pub highest_version_ms_by_bucket: BTreeMap<u32, u64>,
+    /// Whether an increment has archives, which hold the idempotency keys of app objects.
     pub has_archives: bool,
+    /// The sink changes that the increments record as delivered or dropped.
     pub delivered: DeliveredChanges,
     /// The buckets for which an increment has saved an outbox. In other buckets, `begin_row` need
     /// not look for an old outbox.
@@ -77,6 +83,7 @@ pub(super) struct Overlay {
 /// What the next line of an increment belongs to.
 #[derive(Default)]
 struct ReadPosition {
+    /// The current bucket's id, and the section within that bucket.
     section: Option<(u32, Section)>,
     /// The index key of the last value or file.
     row_key: Vec<u8>,
@@ -122,7 +129,7 @@ impl Overlay {
             spool_bytes: 0,
             parts: BTreeMap::new(),
             definitions: None,
-            highest_ms: BTreeMap::new(),
+            highest_version_ms_by_bucket: BTreeMap::new(),
             has_archives: false,
             delivered: DeliveredChanges::default(),
             buckets_with_outboxes: BTreeSet::new(),
@@ -136,7 +143,7 @@ impl Overlay {
             Line::Record(record) => *record,
             Line::Value(text) => {
                 let (key, is_deletion) =
-                    format::key_and_is_deletion(text).ok_or_else(malformed_error)?;
+                    format::parse_key_and_deletion_flag(text).ok_or_else(malformed_error)?;
                 self.begin_row(&key)?;
                 return self.put_row(if is_deletion { &[] } else { text });
             }
@@ -170,9 +177,9 @@ impl Overlay {
             Record::File(header) => {
                 self.begin_row(&header.key_bytes().ok_or_else(malformed_error)?)?;
                 self.position.file_start = self.spool_bytes;
-                self.extend_file(&record)?;
+                self.append_to_file_row(&record)?;
             }
-            Record::Bytes(_) => self.extend_file(&record)?,
+            Record::Bytes(_) => self.append_to_file_row(&record)?,
             Record::Abandoned {} => self.put_row(&[])?,
             Record::Undelivered(change) => match undelivered_key(change) {
                 Some(key) => self.put(&key, &serde_json::to_vec(change)?)?,
@@ -197,7 +204,7 @@ impl Overlay {
     }
 
     pub fn raise_highest_version(&mut self, bucket: u32, highest_ms: u64) {
-        let known_ms = self.highest_ms.entry(bucket).or_default();
+        let known_ms = self.highest_version_ms_by_bucket.entry(bucket).or_default();
         *known_ms = highest_ms.max(*known_ms);
     }
 
@@ -231,7 +238,7 @@ impl Overlay {
             .map_err(io::Error::other)
     }
 
-    fn extend_file(&mut self, record: &Record) -> io::Result<()> {
+    fn append_to_file_row(&mut self, record: &Record) -> io::Result<()> {
         self.append_to_spool(record)?;
         let range = [self.position.file_start, self.spool_bytes].map(u64::to_be_bytes);
         self.put_row(&[&[SPOOLED_TAG], range.as_flattened()].concat())
@@ -258,7 +265,7 @@ impl Overlay {
         Ok(())
     }
 
-    /// Call this before the first line of the base.
+    /// Resets the read position. Call this before adding the first line of the base.
     pub fn begin_base(&mut self) {
         self.position = ReadPosition::default();
     }
@@ -271,7 +278,8 @@ impl Overlay {
         self.put_part(record)
     }
 
-    /// Writes the lines of the parts that `definitions` lists, or of all parts if it is `None`.
+    /// Writes the lines of the parts that `self.definitions` lists, or of all parts if it is
+    /// `None`.
     pub fn write_parts(&self, output: &mut impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let all_parts = Vec::from_iter(self.parts.keys().cloned());
         for part in self

@@ -96,9 +96,9 @@ impl Restore {
         }
     }
 
-    /// A note for each saved sink that no longer receives the changes of `bucket`. That happens
-    /// after a single-bucket restore, which reattaches no sinks. It also happens if the bucket was
-    /// removed during a full restore.
+    /// Returns a note for each sink (a feed to an external consumer) that received the changes of
+    /// `bucket` in the backup, but does not now. That happens after a single-bucket restore, which
+    /// reattaches no sinks, or if the bucket was removed during a full restore.
     fn missing_sink_notes(&self, bucket: &String) -> Vec<String> {
         let state = self.backups.control.state();
         let saved_sinks = self

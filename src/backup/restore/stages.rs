@@ -167,7 +167,8 @@ impl<'f> BackupCursor<'f> {
         bucket_without_ttl.definition.ttl_ms = None;
         import_writer.switch_bucket(bucket_without_ttl)?;
 
-        // The number of archive rows read so far. `None` until the `archives` line is reached.
+        // The number of archive rows read so far. They follow a `Record::Archives` line, and this
+        // is `None` until that line is reached.
         let mut archive_row_count = None;
         self.visit_lines(lines, |line_number, line| {
             lock.check_writable(bucket)?;
@@ -219,8 +220,9 @@ impl<'f> BackupCursor<'f> {
         uploader.finish()
     }
 
-    /// Restores the bucket changes that sinks had not delivered to their consumers, by appending
-    /// them to the sinks' logs. Changes outside `sink_bucket_pairs` are skipped.
+    /// Restores the changes that sinks (change feeds of buckets) had not yet delivered, by
+    /// appending them to the sinks' logs. A change is skipped unless `sink_bucket_pairs` lists its
+    /// sink and its bucket.
     pub fn store_undelivered(
         &mut self,
         backups: &Backups,

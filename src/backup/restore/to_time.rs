@@ -2,7 +2,7 @@
 //! backup (the *base*) and the increments that follow it. The chain's files are verified and
 //! combined before any data is changed.
 //!
-//! A *moment* is a time at which the base or an increment was saved.
+//! A *restore point* is a time at which the base or an increment was saved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -42,6 +42,7 @@ const FUTURE_TOLERANCE_MS: u64 = 60_000;
 #[derive(Debug, Clone, Default)]
 pub struct RestoreToTime {
     pub at_ms: u64,
+    /// Restricts the backups to use, by storage location and by the cluster that made them.
     pub origin: BackupSelector,
     /// The buckets to restore. If there are none, everything is restored into a new cluster.
     pub buckets: Vec<String>,
@@ -130,9 +131,9 @@ impl Backups {
         })
     }
 
-    /// Finds the moment that a restore would use, and checks the request. Changes nothing.
+    /// Checks the request, and finds the restore point that it would use. Changes nothing.
     pub async fn plan_restore(&self, request: &RestoreToTime) -> Result<RestorePlan, NodeError> {
-        let point = self.check_and_find_point(request).await?;
+        let point = self.validate_and_find_restore_point(request).await?;
 
         let state = self.control.state();
         let mut replaces = Vec::new();
@@ -143,7 +144,7 @@ impl Backups {
                 let keys =
                     plan::estimate_size(&state, &self.store, self.cluster.identity.node, bucket)
                         .keys;
-                let undoable = self.can_save_bucket(&name);
+                let undoable = self.can_back_up_bucket_now(&name);
                 replaces.push(ReplacedBucket {
                     name,
                     keys,
@@ -166,13 +167,13 @@ impl Backups {
         })
     }
 
-    async fn check_and_find_point(
+    async fn validate_and_find_restore_point(
         &self,
         request: &RestoreToTime,
     ) -> Result<RestorePoint, NodeError> {
         for options in request.steps()? {
             self.check_restorable(&options).await?;
-            options.check_app_is_stopped(&self.control.state())?;
+            options.check_objects_cannot_overwrite(&self.control.state())?;
         }
         Box::pin(self.find_restore_point(
             request.at_ms,
@@ -182,8 +183,8 @@ impl Backups {
         .await
     }
 
-    /// Restores the newest saved moment that is not after the requested time. Several buckets are
-    /// restored one after the other. Stops if the receiver of `progress_tx` is dropped.
+    /// Restores the data of the newest restore point at or before the requested time. Several
+    /// buckets are restored one after the other. Stops if the receiver of `progress_tx` is dropped.
     pub async fn restore_to_time(
         self: &Arc<Self>,
         caller: &Caller,
@@ -235,7 +236,7 @@ impl Backups {
         self: &Arc<Self>,
         request: &RestoreToTime,
     ) -> Result<(File, Vec<String>, Vec<String>), NodeError> {
-        let point = self.check_and_find_point(request).await?;
+        let point = self.validate_and_find_restore_point(request).await?;
         let key_file = request.options.key_file_text.clone();
         let public_keys = match &key_file {
             Some(key_file) if point.base.is_encrypted() => {
@@ -247,14 +248,14 @@ impl Backups {
             return Err(refusal_error(encryption::DecryptError::NoKeyFile));
         }
 
-        let name = request
+        let job_name = request
             .options
             .new_name
             .as_ref()
             .or(request.buckets.first());
         let total_bytes = point.files.iter().map(|file| file.bytes).sum();
         let job = self.jobs.start(
-            name.cloned().unwrap_or_default(),
+            job_name.cloned().unwrap_or_default(),
             JobStep::Receiving,
             total_bytes,
         );
@@ -268,12 +269,12 @@ impl Backups {
         };
 
         let permit = self.permits.acquire_long_job()?;
-        let selection =
+        let selected_buckets =
             (!request.buckets.is_empty()).then(|| BTreeSet::from_iter(request.buckets.clone()));
         let at_ms = point.at_ms;
         let combine = worker::run_blocking("combining increments", move || {
             let _permit = permit;
-            Ok(reader.combine(at_ms, selection))
+            Ok(reader.combine(at_ms, selected_buckets))
         });
         let send_files = async {
             let file_tx = file_tx;
@@ -349,7 +350,7 @@ impl Backups {
 }
 
 impl RestoreReport {
-    /// Adds the report of a further bucket's restore.
+    /// Merges the report of another bucket's restore into this report.
     fn add(&mut self, other: Self) {
         let Self {
             made,
@@ -391,10 +392,11 @@ impl ChainReader {
     fn combine(
         &mut self,
         at_ms: u64,
-        selection: Option<BTreeSet<String>>,
+        selected_buckets: Option<BTreeSet<String>>,
     ) -> Result<(File, BTreeMap<String, BucketHeader>), CombineError> {
-        let local_error = |error| CombineError::Other(NodeError::io("combining increments")(error));
-        let mut overlay = Overlay::create(self.disk.dir()).map_err(local_error)?;
+        let local_io_error =
+            |error| CombineError::Other(NodeError::io("combining increments")(error));
+        let mut overlay = Overlay::create(self.disk.dir()).map_err(local_io_error)?;
 
         loop {
             let (file, chunks) = self
@@ -406,10 +408,10 @@ impl ChainReader {
                 continue;
             }
 
-            let output = self.disk.create_temp_file().map_err(local_error)?;
-            let mut combiner = Combiner::new(overlay, output, at_ms, selection);
+            let output = self.disk.create_temp_file().map_err(local_io_error)?;
+            let mut combiner = Combiner::new(overlay, output, at_ms, selected_buckets);
             self.read_and_verify(file, chunks, |line| combiner.add_base_line(line))?;
-            return combiner.finish().map_err(local_error);
+            return combiner.finish().map_err(local_io_error);
         }
     }
 
@@ -430,20 +432,21 @@ impl ChainReader {
         };
         let result = self.visit_lines(&file, &mut input, visit);
 
-        // Only the checksum tells a damaged file from a wrong key, so read to the end in any case.
-        let _kept_as_failure = io::copy(&mut input, &mut io::sink());
-        let unreadable = |why: &dyn std::fmt::Display| {
+        // Read to the end even after an error, because only the checksum can distinguish a damaged
+        // file from a wrong decryption key.
+        let _error_stored_in_input = io::copy(&mut input, &mut io::sink());
+        let unreadable_error = |reason: &dyn std::fmt::Display| {
             CombineError::Other(refusal_error(format!(
-                "{} cannot be read: {why}",
+                "{} cannot be read: {reason}",
                 file.path
             )))
         };
         match (input.failure, result) {
-            (Some(why), _) => Err(unreadable(&why)),
+            (Some(reason), _) => Err(unreadable_error(&reason)),
             (None, _) if input.digest.checksum() != file.checksum => {
                 Err(CombineError::Damaged(file))
             }
-            (None, result) => result.map_err(|why| unreadable(&why)),
+            (None, result) => result.map_err(|reason| unreadable_error(&reason)),
         }
     }
 
@@ -471,9 +474,9 @@ impl ChainReader {
     /// Checks that a file's header has the expected cluster and times. For an increment, also
     /// checks that this release can read its format.
     fn check_header(&self, file: &ChainFile, first_line: &Line<'_>) -> io::Result<()> {
-        let foreign_error = || io::Error::other("it belongs to another chain, or was renamed");
+        let wrong_chain_error = || io::Error::other("it belongs to another chain, or was renamed");
         let Line::Record(record) = first_line else {
-            return Err(foreign_error());
+            return Err(wrong_chain_error());
         };
 
         let (cluster, at, previous) = if let Record::Increment(header) = &**record {
@@ -487,7 +490,7 @@ impl ChainReader {
         } else if let Record::Backup(header) = &**record {
             (&header.cluster, &header.started_at, None)
         } else {
-            return Err(foreign_error());
+            return Err(wrong_chain_error());
         };
 
         let is_expected = *cluster == self.cluster
@@ -496,7 +499,7 @@ impl ChainReader {
         if is_expected {
             Ok(())
         } else {
-            Err(foreign_error())
+            Err(wrong_chain_error())
         }
     }
 }
@@ -518,8 +521,14 @@ impl Read for ChunkReader<'_> {
             let Some(chunk) = self.chunks.blocking_recv() else {
                 return Ok(0);
             };
-            // Each chunk leads to writes on the data disk, which must not use up its reserve.
-            match self.disk.check_space().map_err(io::Error::other).and(chunk) {
+            // Check the free space for each chunk, because combining the chain writes to the data
+            // disk and must not use up the disk's reserved space.
+            match self
+                .disk
+                .check_accepts_writes()
+                .map_err(io::Error::other)
+                .and(chunk)
+            {
                 Ok(chunk) => {
                     self.digest.update(&chunk);
                     self.job.advance(chunk.len() as u64);
@@ -530,7 +539,7 @@ impl Read for ChunkReader<'_> {
         }
 
         match &self.failure {
-            Some(why) => Err(io::Error::other(why.clone())),
+            Some(reason) => Err(io::Error::other(reason.clone())),
             None => (&mut self.chunk).reader().read(buffer),
         }
     }

@@ -42,7 +42,7 @@ impl Client {
         client
     }
 
-    /// Stores the checksum of a base, which makes it the start of a chain.
+    /// Starts a chain by storing the checksum file of its base.
     pub(super) async fn create_chain(
         &self,
         base_name: &str,
@@ -54,8 +54,8 @@ impl Client {
         self.for_chain(base_name).put(&name, line.into()).await
     }
 
-    /// Deletes a chain's files. The base's checksum goes first, so that the rest no longer counts as
-    /// a chain with gaps.
+    /// Deletes a chain's files, except for the base. The base's checksum is deleted first, so that
+    /// an interrupted deletion does not leave what looks like a chain with missing increments.
     pub(super) async fn delete_increments(&self, base_name: &str) -> Result<(), S3Error> {
         let client = self.for_chain(base_name);
         let listing = client.list().await?;
@@ -103,6 +103,7 @@ impl S3Store {
             .collect())
     }
 
+    /// Lists the name and size in bytes of each file in the chain's folder.
     pub async fn list_chain(&self, base_name: &str) -> Result<Vec<(String, u64)>, NodeError> {
         let objects = self.0.for_chain(base_name).list_visible().await?;
         Ok(objects
@@ -123,8 +124,8 @@ impl S3Store {
         worker::spawn_producer("reading a backup", chunk_tx.clone(), async move {
             while let Some(chunk) = download.next().await.transpose() {
                 let chunk: io::Result<Bytes> = chunk.map_err(|error| io::Error::other(error.text));
-                let is_last = chunk.is_err();
-                if chunk_tx.send(chunk).await.is_err() || is_last {
+                let is_error = chunk.is_err();
+                if chunk_tx.send(chunk).await.is_err() || is_error {
                     return;
                 }
             }
@@ -160,7 +161,8 @@ impl S3Store {
                 retry_period: SHORT_RETRY_PERIOD,
                 ..client
             };
-            let _aborted_with_its_chain = client.abort_upload(&upload).await;
+            // If the abort fails, `delete_increments` aborts the upload when the chain is deleted.
+            let _abort_result = client.abort_upload(&upload).await;
             return Err(error);
         }
 

@@ -507,8 +507,8 @@ impl Client {
         let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str())
             .map_err(|error| S3Error::permanent(error.to_string()))?;
         // A cluster that was restored as a copy of another must not call external servers, so its
-        // `settings.outbound` forbids all calls. But the copy must still list and download backups.
-        // So GET and HEAD requests use `outbound` as configured, without that restriction.
+        // `settings.outbound` refuses all connections. The copy must still list and download
+        // backups, so GET and HEAD requests use the unrestricted `settings.configured().outbound`.
         let settings = self.configuration.current();
         let outbound_policy = if matches!(request.method, Method::Get | Method::Head) {
             &settings.configured().outbound

@@ -14,9 +14,9 @@ use ringfort_base::{time, units};
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 
-/// If S3 rejects a request and the clock skew exceeds this value, the message blames the skew. The
-/// error code is not enough, because some servers report too much skew only as an expired or denied
-/// request. Servers tolerate up to 15 minutes.
+/// If S3 rejects a request and its clock differs from the cluster's by more than this, the error
+/// message blames the clock skew. The error code alone does not identify skew, because some servers
+/// report it as an expired or denied request. Servers tolerate a skew of up to 15 minutes.
 const CLOCK_SKEW_THRESHOLD_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 

@@ -3,7 +3,7 @@
 //!
 //! In a versioned bucket, a `DELETE` without a version id frees nothing: it only hides the object
 //! behind a delete marker. This module therefore lists hidden objects too, and deletes each version
-//! by its id. If that is not possible, it tries to leave the object visible.
+//! by its id. If it cannot delete an object's versions, it tries not to hide the object.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ use super::error::S3Error;
 use ringfort_base::time;
 
 const LIST_PAGES_MAX: usize = 100;
-/// An empty object with this suffix marks a truncated backup that could not be deleted.
+/// The suffix of a marker object. An empty object named `NAME.damaged` shows that the backup `NAME`
+/// is truncated and could not be deleted.
 pub(super) const DAMAGED_SUFFIX: &str = ".damaged";
 /// The version id of an object that was written while versioning was off.
 const NULL_VERSION: &str = "null";

@@ -52,7 +52,8 @@ impl S3Backups {
     ) -> Result<(), S3Error> {
         let mut result = Ok(());
         for object in backups_to_prune(schedule, &self.this_cluster_backups(listing), new_backup) {
-            // Delete the full backup last, because its increments are found only through its name.
+            // Delete the full backup last, because its incremental backups can be found only
+            // through its name.
             let delete = async {
                 client.delete_increments(&object.name).await?;
                 client.delete(listing, object).await
@@ -107,7 +108,7 @@ impl S3Backups {
             visible_backups.find(|summary| summary.started_at_ms == newest_ms)?,
         );
 
-        let (lock_description, (announcements, _)) = tokio::join!(
+        let (lock_description, (upload_reports, _)) = tokio::join!(
             timeout(
                 DETAIL_TIMEOUT,
                 client.describe_lock(surplus_backups.last()?)
@@ -117,9 +118,9 @@ impl S3Backups {
             }),
         );
         let cause = lock_description.ok().flatten().or_else(|| {
-            announcements
+            upload_reports
                 .into_iter()
-                .find_map(|announcement| announcement.prune_failure)
+                .find_map(|report| report.prune_failure)
         });
         let cause = cause.as_deref().unwrap_or(
             "the next upload tries to delete them, and `ringfort config test s3` shows whether the key may do that",

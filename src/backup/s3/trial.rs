@@ -48,8 +48,9 @@ fn request_error(action: &'static str) -> impl Fn(S3Error) -> S3TestError {
     move |source| S3TestError::Request { action, source }
 }
 
-/// Formats an error as a warning, which does not fail the test.
-fn format_warning(action: &'static str) -> impl Fn(S3Error) -> String {
+/// Returns a function that formats a failure of `action` as a warning. A warning does not fail the
+/// test.
+fn to_warning(action: &'static str) -> impl Fn(S3Error) -> String {
     move |error| request_error(action)(error).to_string()
 }
 
@@ -84,7 +85,7 @@ impl S3Backups {
                 .list_unfinished_uploads()
                 .await
                 .err()
-                .map(format_warning("find abandoned uploads")),
+                .map(to_warning("find abandoned uploads")),
         );
 
         let warnings: String = warnings
@@ -93,7 +94,7 @@ impl S3Backups {
             .collect();
         Ok(format!(
             "it can upload to S3; {}{warnings}",
-            self.backups.describe_contents()
+            self.backups.describe_encryption_and_exclusions()
         ))
     }
 }
@@ -124,7 +125,7 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
     match read_first_bytes(client, object.clone()).await {
         Ok(read_bytes) if read_bytes == body => {}
         Ok(_) => return Err(S3TestError::ContentMismatch),
-        Err(error) => warnings.push(format_warning("read or restore")(error)),
+        Err(error) => warnings.push(to_warning("read or restore")(error)),
     }
 
     if let Err(error) = client.delete(&listing, &object).await {
@@ -132,7 +133,7 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
             Some(lock_description) => {
                 format!("old backups stay until their lock ends: {lock_description}")
             }
-            None => format_warning("prune old backups")(error),
+            None => to_warning("prune old backups")(error),
         });
     }
     Ok(warnings)
@@ -160,7 +161,7 @@ async fn test_full_size_part(
             .abort_upload(&upload)
             .await
             .err()
-            .map(format_warning("abort a failed upload")),
+            .map(to_warning("abort a failed upload")),
     );
 
     match upload_result {

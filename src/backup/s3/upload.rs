@@ -33,7 +33,7 @@ pub(super) struct PartSplitter {
     /// The size of a part, until `PARTS_BEFORE_GROWTH` parts have been returned.
     pub part_bytes: usize,
     emitted_part_count: usize,
-    /// Covers the parts that have been returned.
+    /// The checksum and total size of the parts that `next` has returned so far.
     pub digest: FileDigest,
 }
 

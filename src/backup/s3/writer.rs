@@ -42,7 +42,7 @@ const RETRY_DELAY_FACTOR: u32 = 5;
 const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
 /// A test of the S3 settings may leave an unfinished upload. That upload counts as abandoned at
 /// this age, which is far longer than the test's timeout.
-const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
+const SETTINGS_TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
 /// The upload state that a node reports to its peers.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -100,8 +100,9 @@ impl S3Backups {
         let active_chain = state.sections.backup_chains.active(Destination::S3);
         let active_base_ms =
             active_chain.and_then(|(_, _, tip)| backup::parse_start_ms(&tip.base_name));
-        // After a restart, the skipped backup may be the only known one. Its time must not hide the
-        // later time of a base that exists.
+        // A skipped backup counts as taken at its scheduled time. Use the start of the active
+        // chain's full backup (its base) if that is later, because after a restart no other backup
+        // time may be known.
         let skipped_backup_ms =
             skipped_backup_ms.map(|at_ms| at_ms.max(active_base_ms.unwrap_or(0)));
 
@@ -112,7 +113,7 @@ impl S3Backups {
             .chain(skipped_backup_ms)
             .chain([announcement.newest_backup_ms]);
         let newest_ms = schedule.newest_backup_ms(known_times, now_ms).unwrap_or(0);
-        self.backups.coverage.record_upload(newest_ms);
+        self.backups.coverage.set_newest_upload_ms(newest_ms);
 
         let is_due = schedule.is_due(newest_ms, now_ms, (0, 1));
         let previous_newest_ms = std::mem::replace(&mut announcement.newest_backup_ms, newest_ms);
@@ -217,10 +218,10 @@ impl S3Backups {
             return Ok(AttemptOutcome::NotDue);
         }
 
-        // An empty cluster (no buckets and no tasks) may be waiting to be restored, so its backup
-        // must not become the newest. Skip the upload if the folder has other clusters' backups.
-        // Also skip it if there are no documents to save, because the cluster may be waiting with
-        // the wrong folder configured.
+        // An empty cluster (no buckets and no tasks) may be waiting for a restore, so its backup
+        // must not become the newest one. It uploads only if it has documents to save and the
+        // folder has no backups of other clusters. The absence of such backups is not enough,
+        // because the wrong folder may be configured.
         let has_backups_of_other_clusters = initial_listing
             .objects
             .iter()
@@ -278,7 +279,7 @@ impl S3Backups {
         for upload in client.list_unfinished_uploads().await? {
             if BackupName::parse(&upload.name).is_some_and(is_abandoned)
                 || trial::test_upload_start_ms(&upload.name)
-                    .is_some_and(|at_ms| age_ms(at_ms) > TEST_ABANDONED_AFTER_MS)
+                    .is_some_and(|at_ms| age_ms(at_ms) > SETTINGS_TEST_ABANDONED_AFTER_MS)
             {
                 client.abort_upload(&upload).await?;
             }
@@ -362,7 +363,7 @@ impl BaseWriter for S3Backups {
             folder_fingerprint: Self::schedule(current).map_or_default(|it| it.dir.fingerprint()),
             ..UploadAnnouncement::default()
         };
-        self.backups.coverage.record_upload(0);
+        self.backups.coverage.set_newest_upload_ms(0);
         WriterState::default()
     }
 

@@ -26,10 +26,10 @@ pub const SUPERVISOR_LOG_BYTES_MAX: u64 = 64 * 1024;
 
 /// How often the supervisor checks its worker.
 pub const SUPERVISOR_TICK: Duration = Duration::from_millis(250);
-/// If the process is alive but its async runtime makes no progress for this long, the runtime
-/// counts as hung. A runtime that is merely busy stalls for only a tenth of this time.
+/// The worker's async runtime counts as hung if it makes no progress for this long while the
+/// process is alive. The stalls of a merely busy runtime last only a tenth as long.
 pub const RUNTIME_HANG_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval of the runtime's heartbeat.
+/// How often the worker's async runtime signals to the supervisor that it is making progress.
 pub const RUNTIME_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The total time allowed for sending a crash report to all peers.

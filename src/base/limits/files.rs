@@ -13,8 +13,8 @@ pub const IMPORT_ROW_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 /// sender is authenticated and allowed to write.
 pub const IMPORT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many bytes of rows an import may have in flight. At this limit, the import waits until the
-/// older half is written. A higher limit would let the rows delay client writes, by congesting a
-/// slow link or the connection to a replica that writes rows one at a time.
+/// older half is written. With a higher limit, the rows would delay client writes: they could
+/// congest a slow link, or queue up at a replica that writes rows one at a time.
 pub const IMPORT_IN_FLIGHT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum size of a signed release file, about twenty times the size of a real one.

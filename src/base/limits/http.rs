@@ -45,9 +45,9 @@ pub const CONTROL_SOCKET_CONNECTIONS_MAX: usize = 64;
 /// How many bytes of a response are passed to an HTTP/2 connection at a time: one frame.
 pub const H2_CHUNK_BYTES: usize = 16 * 1024;
 
-/// The maximum number of rows in one response to another node. It is twice a full page of a list,
-/// to leave room for the tombstones among the page's rows. A larger response would stay in memory
-/// for longer.
+/// The maximum number of rows in one response to another node. It is twice the largest page of a
+/// key listing, because the response also holds tombstones. A higher limit would keep each response
+/// in memory for longer.
 pub const PEER_ROWS_MAX: usize = 2 * LIST_PAGE_MAX;
 /// How long each replica may take to return rows. The timeout is long because the replica may first
 /// have to apply recent writes to its index. A dead replica does not cause this long a wait,

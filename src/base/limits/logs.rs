@@ -10,7 +10,8 @@ pub const LOG_LINE_BYTES_MAX: usize = 32 * 1024;
 pub const LOG_BLOCK_BYTES: usize = 64 * 1024;
 /// The size of one log segment. A full log drops its oldest lines one segment at a time.
 pub const LOG_SEGMENT_BYTES: u64 = 8 * 1024 * 1024;
-/// The maximum number of lines in one log page: as many as a person scrolls through.
+/// The maximum number of lines in one page of log search results. A person is unlikely to scroll
+/// through more.
 pub const LOG_PAGE_LINES_MAX: usize = 1000;
 /// The maximum size of one page of log lines. Several pages still fit into one network frame.
 pub const LOG_PAGE_BYTES_MAX: usize = 1024 * 1024;
@@ -24,7 +25,7 @@ pub const LOG_SEARCH_BYTES_MAX: usize = 256;
 /// How far another node's hybrid logical clock (HLC) timestamp may be ahead of the local wall clock
 /// and still be accepted.
 pub const PEER_CLOCK_AHEAD_MS_MAX: u64 = 60_000;
-/// The default number of lines in a page, which fill a screen or two.
+/// The default number of lines in one page of log search results: one or two screens.
 pub const LOG_PAGE_LINES_DEFAULT: usize = 200;
 
 /// The maximum number of black boxes on one node. A black box is a copy of one peer's logs. Only
@@ -35,7 +36,7 @@ pub const BLACK_BOXES_MAX: usize = 8;
 /// timeline and metrics with their indexes. Even a small machine can spare this much.
 pub const BLACK_BOX_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The maximum number of log lines on one page of the console: about 60 KiB.
-pub const LOG_ROWS_MAX: usize = 100;
+pub const CONSOLE_LOG_ROWS_MAX: usize = 100;
 
 /// The maximum number of timeline entries in one page, and in one node's response. That many fit
 /// into one message between nodes, even with the longest texts.

@@ -57,6 +57,6 @@ pub const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// an estimate of its timer lag.
 pub const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the console caches a node's report of its internal state, for pages that refresh
-/// themselves.
+/// How long the web console caches a node's report of its internal state. The cache serves pages
+/// that refresh automatically.
 pub const INTERNAL_STATE_CACHE_TTL: Duration = Duration::from_millis(900);

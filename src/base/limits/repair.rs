@@ -23,10 +23,10 @@ pub const ACTIVE_COMPARISONS_MAX: usize = 4;
 /// priority. Client writes are refused at four times this backlog.
 pub const REPAIR_UNINDEXED_BYTES_MAX: usize = crate::limits::UNINDEXED_BYTES_MAX / 4;
 
-/// For this long after its wall clock jumps forward, a node ignores the jump when it decides
-/// whether to delete an expired value that was written before the jump. Three days give an operator
-/// until Monday to correct a clock that went wrong on Friday evening.
+/// The minimum time before a node trusts a forward jump of its wall clock. Until then, the node
+/// ignores the jump when it deletes expired values that were written before the jump. Three days
+/// give an operator until Monday to correct a clock that went wrong on Friday evening.
 ///
-/// Time is divided into windows of this length, and a jump is ignored until the next window ends.
-/// That can take up to twice as long.
+/// The actual wait can be twice as long. Time is divided into windows of this length, and a jump is
+/// trusted at the end of the window after the one in which it occurred.
 pub const CLOCK_TRUSTED_AFTER: Duration = Duration::from_secs(72 * 3600);

@@ -13,14 +13,14 @@ pub const FIRST_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// several of the largest values, and is a small part of a segment.
 pub const COMMIT_GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The maximum size of an object's record after a write. It is enough for two siblings
-/// (concurrently written values) of maximum size, and their metadata. To write to a key whose
-/// record would grow larger, a client must first read and merge its siblings.
+/// The maximum size of a key's journal record after a client's write. It is enough for two siblings
+/// (concurrently written values) of maximum size, and their metadata. If a write would exceed it,
+/// the client must first read and merge the key's siblings.
 pub const RECORD_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// The maximum size of one journal record. During a network partition, each replica of a key can
-/// accept up to [`RECORD_BYTES_MAX`]. One record must hold the merged values of all replicas, or
-/// the replicas could never converge. Such a record still fits into a segment.
+/// The maximum size of a key's journal record after a merge with another replica. During a network
+/// partition, each replica can accept up to [`RECORD_BYTES_MAX`]. One record must hold the merged
+/// values of all replicas, or they could never converge. Such a record still fits into a segment.
 pub const MERGED_RECORD_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
 
 /// The maximum size of the writes that are acknowledged but not yet in the index. They are held in
@@ -31,6 +31,6 @@ pub const UNINDEXED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// fjall, the index's storage engine, has known ways to hang forever.
 pub const INDEX_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Writes are refused below this much free disk space. It covers two journal segments, a
-/// compaction's temporary files, and a crash report.
+/// The minimum free disk space for accepting writes. This reserve is enough for two journal
+/// segments, a compaction's temporary files, and a crash report.
 pub const DISK_RESERVE_BYTES: u64 = 256 * 1024 * 1024;

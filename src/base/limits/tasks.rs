@@ -1,4 +1,5 @@
-//! Limits of scheduled tasks and of the external programs that run them.
+//! Limits of scheduled tasks and of the external programs that run them. A task's runner is the
+//! program or node that executes it.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

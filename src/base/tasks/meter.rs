@@ -8,8 +8,8 @@ use std::task::{Context, Poll};
 
 use crate::tasks::RunningTaskGuard;
 
-/// A boxed task. tokio's task code is compiled once per future type, so boxing avoids many copies
-/// of that code. They would make up a twelfth of the binary.
+/// A boxed task. tokio's task code is compiled once per future type. Without boxing, the copies of
+/// that code would make up a twelfth of the binary.
 type BoxedTask<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A task whose polls are counted and timed in its group's statistics.

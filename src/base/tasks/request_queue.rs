@@ -21,8 +21,9 @@ use crate::time;
 /// The queue counts as overloaded once its polls take more than this percentage of one thread's
 /// time.
 const BUSY_PERCENT_MAX: u64 = 85;
-/// The queue tolerates a burst of this much work beyond [`BUSY_PERCENT_MAX`] before it counts as
-/// overloaded. This is also the time after which a single poll counts as blocked.
+/// Serves as two thresholds. The queue counts as overloaded once its polls exceed
+/// [`BUSY_PERCENT_MAX`] by this much time. A single poll counts as blocked once it has run this
+/// long.
 const BURST_NS_MAX: u64 = 10_000_000;
 
 #[cfg(test)]
@@ -34,10 +35,10 @@ struct RequestQueue {
     runtime: Handle,
     created_at: Instant,
     ready: Mutex<ReadyTasks>,
-    /// Measures the load as a leaky bucket. The value is the time at which the bucket will be
-    /// empty, in nanoseconds since `created_at`. Each poll adds its duration times
-    /// `100 / BUSY_PERCENT_MAX`. The queue is overloaded while this time is more than
-    /// [`BURST_NS_MAX`] in the future.
+    /// The state of a leaky bucket that measures the load: the time at which the bucket will be
+    /// empty, in nanoseconds since `created_at`. Each poll postpones that time by the poll's
+    /// duration, multiplied by `100 / BUSY_PERCENT_MAX`. The queue is overloaded while that time is
+    /// more than [`BURST_NS_MAX`] in the future.
     busy_until_ns: AtomicU64,
 }
 

@@ -125,7 +125,7 @@ impl<C: Clock> Timestamp<C> {
 }
 
 impl WallTime {
-    /// This instant as [`rfc3339`] writes it.
+    /// Formats this instant with [`rfc3339`].
     pub fn rfc3339(self) -> String {
         rfc3339(self.0)
     }

@@ -109,6 +109,7 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) async fn spawn(task_name: &str) -> io::Result<(Self, OutputTail)> {
+        // `reap` returns whether this process still has any child.
         let is_only_child = !descendants::reap(|_, _| ());
         if is_only_child {
             descendants::adopt_orphans()?;

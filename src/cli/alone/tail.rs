@@ -46,7 +46,7 @@ impl OutputTail {
 
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
-        let file_id = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
+        let file_id = |file: &File| file.metadata().map(|stat| (stat.dev(), stat.ino()));
         let is_same_file = file_id(&stdout)? == file_id(&stderr)?;
         let stderr_pipe = tail.spawn_copier(stderr, alive_tx.clone())?;
 
@@ -188,6 +188,6 @@ pub(crate) fn strip_control_codes(output: &[u8]) -> String {
         .into_iter()
         .chain(after_codes)
         .flat_map(str::chars)
-        .filter(|it| !it.is_control() || matches!(it, '\n' | '\t'));
+        .filter(|character| !character.is_control() || matches!(character, '\n' | '\t'));
     printable.collect::<String>().trim().to_owned()
 }

@@ -36,9 +36,9 @@ pub struct CallArguments {
     once: Option<String>,
 }
 
-/// Prints a response. With `as_json`, prints the body unchanged, because `serde_json::Value` cannot
-/// hold the state of every object. A state may be nested too deeply, or contain strings that
-/// `serde_json` rejects.
+/// Prints a response. With `as_json`, prints the raw body instead of going through
+/// `serde_json::Value`. An object's state may be nested too deeply for that type, or contain
+/// strings that `serde_json` rejects.
 async fn print_response<T: DeserializeOwned>(
     response: NodeResponse,
     as_json: bool,

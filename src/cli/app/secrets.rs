@@ -54,7 +54,7 @@ pub(super) async fn run(
             let is_declared = fetch_secrets(client)
                 .await?
                 .iter()
-                .any(|it| it.name == *name && it.about.is_some());
+                .any(|secret| secret.name == *name && secret.about.is_some());
             let value = Secret::new(secrets::normalize_input(&read_value(file.as_deref())?));
             client
                 .put(&secret_url_path(name), &SetSecretRequest { value })

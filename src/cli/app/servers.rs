@@ -87,7 +87,7 @@ pub(super) async fn run(
             let server = fetch_servers(client)
                 .await?
                 .into_iter()
-                .find(|it| it.name == *name);
+                .find(|server| server.name == *name);
             let server = server.ok_or_else(|| Failure::not_found("server", name))?;
             output::print_response(&json!(server), as_json, |server| {
                 output::line(format_cell(&describe(&server)))

@@ -67,8 +67,8 @@ pub(super) async fn restore(
         )?;
     }
 
-    // Request the exact restore point that the user has seen. A relative time such as `10m` could
-    // select a later one by now.
+    // Request the exact restore point that the user has seen. A relative time such as `10m` (ten
+    // minutes ago) could by now select a later restore point.
     let request = RestoreToTimeRequest {
         at: plan.at,
         place: Some(plan.place),

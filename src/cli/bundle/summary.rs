@@ -24,17 +24,17 @@ pub fn print(paths: &[PathBuf], key_path: Option<&Path>) -> CommandResult {
     let Some(first_path) = paths.first() else {
         return Ok(());
     };
-    let bad_data =
+    let bad_data_error =
         |reason: String| Failure::bad_data(format!("{}: {reason}", first_path.display()));
 
     let mut bytes = if first_path.is_dir() {
         let file = first_path.join(SUMMARY_FILE);
         user_file::read(&file).map_err(|error| Failure::io(file.display(), &error))?
     } else {
-        join_and_decode(&paths, key_path, bad_data)?
+        join_and_decode(&paths, key_path, bad_data_error)?
     };
     if bytes.starts_with(b"PK") {
-        bytes = extract_summary(bytes).map_err(|error| bad_data(error.to_string()))?;
+        bytes = extract_summary(bytes).map_err(|error| bad_data_error(error.to_string()))?;
     }
 
     // Parse into an untyped value, to preserve fields that a newer release has added.
@@ -43,7 +43,9 @@ pub fn print(paths: &[PathBuf], key_path: Option<&Path>) -> CommandResult {
         .ok()
         .filter(|it| it.get("format").and(it.get("cluster")).is_some());
     let summary = summary.ok_or_else(|| {
-        bad_data("this is neither a bundle nor a summary; of a mail, give the attachment".into())
+        bad_data_error(
+            "this is neither a bundle nor a summary; of a mail, give the attachment".into(),
+        )
     })?;
     output::json(&summary);
     Ok(())

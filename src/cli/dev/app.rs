@@ -129,7 +129,8 @@ impl DevApp {
         Ok(app)
     }
 
-    /// Prints the app's log, redeploys the app when its files change, and keeps `dev.json` current.
+    /// Prints the app's log, and redeploys the app when its files change. Also keeps the app's
+    /// tokens and URLs current in the file `dev.json` in `dev_dir`.
     pub(super) async fn watch_and_redeploy(
         mut self,
         dev_dir: &Path,

@@ -251,6 +251,7 @@ pub(super) async fn wait_until_serving(node: &mut DevNode) -> CommandResult {
     Ok(())
 }
 
+/// Waits until a node is ready for requests. Fails if it exits first or is not ready in time.
 pub(super) async fn wait_until_started(node: &mut DevNode) -> CommandResult {
     let control_client = node.control_client();
     let pid = node.pid();

@@ -10,8 +10,8 @@ use ringfort_api::backup::Backups;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs `work`, a file transfer. If the transfer belongs to a backup or restore, `job` holds that
-/// job's name and the transfer's progress bar. The bar then shows the job's progress instead of the
+/// Runs `work`, a file transfer. For a backup or restore, `job` holds its name and the transfer's
+/// progress bar. The bar then shows the progress of the backup or restore instead of the
 /// transferred bytes.
 pub(super) async fn with_job_progress<T>(
     client: &Client,

@@ -54,7 +54,7 @@ impl ImportFile {
         if source.len == Some(0)
             && path
                 .extension()
-                .is_some_and(|it| it.eq_ignore_ascii_case("json"))
+                .is_some_and(|extension| extension.eq_ignore_ascii_case("json"))
         {
             return Err(Failure::bad_data(format!("{} is empty", path.display())));
         }

@@ -45,9 +45,9 @@ pub struct DurabilityChecker {
     leader_contact_required_after: Instant,
     loss_reported_at: Option<Instant>,
     safe_term_requested_at: Option<Instant>,
-    /// The other Raft voters, according to a peer with a newer Raft log. This node's own list may
-    /// be outdated after a forced recovery of the Raft group, because its log accepts no entries
-    /// until it is verified.
+    /// The other Raft voters, according to a peer with a newer Raft log. After a forced recovery of
+    /// the Raft group, this node's own voter list may be outdated, because this node accepts no log
+    /// entries until its control journal is verified.
     newer_voters: Option<BTreeSet<NodeId>>,
     voters_requested_at: Option<Instant>,
 }
@@ -313,8 +313,8 @@ impl DurabilityChecker {
     }
 
     /// Takes the next step of a refill: prepares it, reports the loss to the Raft group, or
-    /// finishes it. The module `handoff` pulls the partitions, but only after the layout records
-    /// the loss.
+    /// finishes it. The data itself is pulled by the `handoff` module, once the loss is recorded in
+    /// the layout (the assignment of partitions to nodes).
     async fn advance_refill(&mut self) -> Result<(), NodeError> {
         let saved_state = &self.durability.cluster.durability;
         let Some(loss) = saved_state.read(|saved| saved.loss.clone()) else {
@@ -322,7 +322,8 @@ impl DurabilityChecker {
         };
 
         if !loss.has_refill_begun {
-            // Forget which partitions were merged, so that all of them are pulled again.
+            // Forget which partitions were already pulled from other owners, so that all of them
+            // are pulled again.
             let clear_ring_state = |ring_state: &mut Marks| {
                 ring_state.merged_partitions.clear();
                 // Also forget the purge floors (the last tombstone purges that this node agreed
@@ -375,21 +376,22 @@ impl DurabilityChecker {
             return Ok(());
         }
 
-        let is_partial = view.state.layout.assignments().any(|(_, assignment)| {
+        let is_partial_refill = view.state.layout.assignments().any(|(_, assignment)| {
             durability.is_loss_accepted(&view, assignment)
                 && durability
                     .partial_refill_sources(&view, assignment)
                     .is_some()
         });
-        if is_partial {
+        if is_partial_refill {
             self.raise_fencing_tokens(&view).await?;
             self.audit_partial_refill().await?;
         }
         self.finish_refill().await
     }
 
-    /// Raises the fencing token counter of every register (a bucket of locks). A partial refill may
-    /// have missed the latest token, so the register could otherwise issue the same token twice.
+    /// Raises the fencing token counter of every register (a bucket of locks) after a partial
+    /// refill, which is a refill from incomplete copies. Those copies may lack the latest token, so
+    /// the register could otherwise issue the same token twice.
     async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {
@@ -458,11 +460,11 @@ fn journal_state_after_refill(previous: JournalState) -> JournalState {
 /// Returns whether `interval` has passed since the last attempt. If so, records the current time as
 /// the last attempt.
 fn begin_attempt_if_due(last_attempt_at: &mut Option<Instant>, interval: Duration) -> bool {
-    let has_elapsed = last_attempt_at.is_none_or(|attempted_at| attempted_at.elapsed() >= interval);
-    if has_elapsed {
+    let is_due = last_attempt_at.is_none_or(|attempted_at| attempted_at.elapsed() >= interval);
+    if is_due {
         *last_attempt_at = Some(time::mono());
     }
-    has_elapsed
+    is_due
 }
 
 /// Returns the number of refilled partitions, and the total number of partitions to refill.

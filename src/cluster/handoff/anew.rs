@@ -44,9 +44,9 @@ impl PartitionTransfer {
     /// copy. Each is replaced with the merge of those copies, or removed if no source has one. A
     /// replacement is a single write, so a failing source cannot leave the key missing.
     ///
-    /// Skips a bucket that this node does not own, or in which it may hold the only copy of an
-    /// acknowledged write. Skips the whole partition if too few sources remain for a complete
-    /// refill. Skipping may resurrect a deleted value, but it loses no acknowledged value.
+    /// Skips a bucket if this node does not own it in this partition, or may hold the only copy of
+    /// an acknowledged write to it. Skips the whole partition if too few sources remain for a
+    /// complete refill. Skipping may resurrect a deleted value, but it loses no acknowledged value.
     ///
     /// Returns whether the transfer of the partition may begin: false after an error or
     /// cancellation.
@@ -285,9 +285,9 @@ impl PartitionTransfer {
 /// Drops the keys that this node does not own, provided that their owners hold every acknowledged
 /// write.
 ///
-/// A refill does not update such keys, and their owners may have deleted one and purged its
-/// tombstone. If this node kept that key and became an owner again, anti-entropy would resurrect
-/// it.
+/// Such keys may be stale, because a refill does not update them. Their owners may have deleted a
+/// key and purged its tombstone. If this node kept the key and became an owner again, anti-entropy
+/// would resurrect it.
 pub(super) async fn drop_unowned_keys(
     handoff: &Arc<Handoff>,
     view: &View,

@@ -66,8 +66,11 @@ impl GapRefiller {
 
         // Forget the closed gaps, so that `prepare` runs again if the same keys are lost again.
         let open_gaps = self.handoff.store.gaps().all();
-        self.prepared_gaps
-            .retain(|prepared_gap| open_gaps.iter().any(|gap| prepared_gap.includes(gap)));
+        self.prepared_gaps.retain(|prepared_gap| {
+            open_gaps
+                .iter()
+                .any(|gap| prepared_gap.covers_with_same_leaves(gap))
+        });
         if open_gaps.is_empty() {
             tracing::info!("no key is lost on this node any more");
         }
@@ -115,14 +118,14 @@ impl GapRefiller {
         Ok(unfilled_buckets)
     }
 
-    /// Waits for writes in flight, and switches to a new actor (the writer id in version vectors).
-    /// Does nothing if `gap` is already prepared. Otherwise marks `all_gaps` as prepared, because
-    /// one wait and one switch cover them all.
+    /// Prepares for a refill: waits for writes in flight, and switches to a new actor (the writer
+    /// id in version vectors). One preparation covers `all_gaps`. Does nothing if an earlier
+    /// preparation covered `gap`.
     async fn prepare(&mut self, gap: &Gap, all_gaps: &[Gap]) -> Result<(), NodeError> {
         if self
             .prepared_gaps
             .iter()
-            .any(|prepared_gap| prepared_gap.includes(gap))
+            .any(|prepared_gap| prepared_gap.covers_with_same_leaves(gap))
         {
             return Ok(());
         }
@@ -301,7 +304,7 @@ impl GapRefill<'_> {
             let page_keys: Vec<_> = keys.iter().take(copies.covered_count).cloned().collect();
 
             let store = Arc::clone(&self.transfer.handoff.store);
-            let submit = move || {
+            let submit_writes = move || {
                 let mut pending_writes = Vec::new();
                 for key in &page_keys {
                     let refill = Refill {
@@ -317,7 +320,7 @@ impl GapRefill<'_> {
                 }
                 Ok(pending_writes)
             };
-            let pending_writes = worker::run_blocking("refilling lost keys", submit).await?;
+            let pending_writes = worker::run_blocking("refilling lost keys", submit_writes).await?;
 
             let stored_count = keys.drain(..pending_writes.len()).len();
             if stored_count == 0 {

@@ -39,7 +39,8 @@ struct ScanRange {
 
 impl Handoff {
     /// Whether other nodes may copy a partition from this node. This node must have the partition's
-    /// data, and must have durably adopted the partition's current assignment to its owners.
+    /// data, and must have durably stored the layout version that gave the partition its current
+    /// owners.
     pub(crate) fn may_be_source(&self, view: &View, partition: PartitionId) -> bool {
         let adopted_version = self
             .cluster

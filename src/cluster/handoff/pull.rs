@@ -181,8 +181,9 @@ impl PartitionTransfer {
     /// Merges the partition from enough sources, then records the finished pull on disk. Ends early
     /// when the sender of `cancel` is dropped.
     ///
-    /// Returns the `LocalCopy` that a later pull starts from. Even a finished pull returns
-    /// `Partial`, because `Complete` is only for a node that the layout lists as synced.
+    /// Returns how much of the partition this node now holds, which a later pull starts from. Even
+    /// a finished pull returns `Partial`, because `Complete` is only for a node that the layout
+    /// lists as synced.
     async fn pull_partition(
         self,
         sources: MergeSources,
@@ -347,20 +348,20 @@ impl PartitionTransfer {
         }
     }
 
-    /// `digests` pairs keys with the source's fingerprints (content hashes). Returns the keys whose
-    /// local object is missing or has a different fingerprint. Runs on a blocking thread, because
+    /// Returns the keys whose local object is missing or differs from the source's. `digests` pairs
+    /// each key with the source's fingerprint (content hash). Runs on a blocking thread, because
     /// each key may cost a disk read.
     async fn differing_keys(
         &self,
         digests: Vec<(WireKey, u64)>,
     ) -> Result<Vec<IndexKey>, NodeError> {
         let store = Arc::clone(&self.handoff.store);
-        let differs = move |(key, source_fingerprint): (WireKey, u64)| {
+        let key_if_different = move |(key, source_fingerprint): (WireKey, u64)| {
             key.to_index_key()
                 .filter(|key| !store.has_durable_fingerprint(key, source_fingerprint))
         };
         worker::run_blocking("merging a partition", move || {
-            Ok(digests.into_iter().filter_map(differs).collect())
+            Ok(digests.into_iter().filter_map(key_if_different).collect())
         })
         .await
     }

@@ -20,9 +20,9 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::{Decision, StoreError};
 
-/// The maximum total object size for one page of keys. Each object is read twice: once to list its
-/// key, and once to remove it. This limit keeps the object in the block cache between the two
-/// reads.
+/// The maximum total size of the objects whose keys form one page. Each object is read twice: once
+/// to list its key, and once to remove it. A page of this size stays in the block cache between the
+/// two reads.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The delay before a failed pass over removed buckets is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -160,7 +160,7 @@ impl Handoff {
     }
 }
 
-/// The total number of removed buckets at the start of the last successful deletion pass. Another
+/// How many buckets had ever been removed when the last successful deletion pass began. Another
 /// pass is due when that count changes. `None` until a pass has succeeded.
 #[derive(Default)]
 pub struct FinishedRemovals(Option<usize>);

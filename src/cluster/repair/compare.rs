@@ -156,6 +156,7 @@ impl Comparison {
         None
     }
 
+    /// Fetches the peer's Merkle trees, and returns the leaves that differ from the local trees.
     async fn differing_leaves(&self) -> Option<Difference> {
         let partition = self.partition;
         let local_trees = self
@@ -223,6 +224,7 @@ impl Comparison {
         let response = self
             .send_request(Request::CompareRange { partition, range })
             .await?;
+        // `Received` means that the checksums match, so the peer has the same digests.
         let mut remote_page = if response == Response::Received {
             local_page.clone()
         } else {

@@ -170,7 +170,7 @@ impl Repair {
             .collect();
         let last_found_ms = differing_copies
             .iter()
-            .map(|(.., found_ms)| *found_ms)
+            .map(|(.., differs_since_ms)| *differs_since_ms)
             .max()?;
 
         let live_nodes = self.cluster.live_nodes();

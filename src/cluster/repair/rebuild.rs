@@ -75,12 +75,12 @@ impl MissingFilesRecovery {
         &self,
         eligible_since: &mut Option<Instant>,
     ) -> Result<(), RestartBlocker> {
-        let earliest_check_at = eligible_since.take().unwrap_or_else(time::mono);
+        let eligible_at = eligible_since.take().unwrap_or_else(time::mono);
         self.check_cluster_can_spare_node()?;
         self.restarts.check_configuration().await?;
 
-        *eligible_since = Some(earliest_check_at);
-        self.check_peer_disks(earliest_check_at).await?;
+        *eligible_since = Some(eligible_at);
+        self.check_peer_disks(eligible_at).await?;
 
         if let Err(error) = self
             .restarts
@@ -94,11 +94,11 @@ impl MissingFilesRecovery {
         Ok(())
     }
 
-    /// Fails unless every peer has passed a disk check that began after `earliest_check_at`. The
-    /// lost data will be copied from the peers, and an older check could have missed recent damage.
-    async fn check_peer_disks(&self, earliest_check_at: Instant) -> Result<(), RestartBlocker> {
+    /// Fails unless every peer has passed a disk check that began after `eligible_at`. The lost
+    /// data will be copied from the peers, and an older check could have missed recent damage.
+    async fn check_peer_disks(&self, eligible_at: Instant) -> Result<(), RestartBlocker> {
         let request = DiagnosisQuery::TablesIntact {
-            max_age_ms: time::millis(earliest_check_at.elapsed()),
+            max_age_ms: time::millis(eligible_at.elapsed()),
         };
         let (intact_flags, unanswered) = self
             .cluster

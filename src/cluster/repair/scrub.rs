@@ -127,9 +127,8 @@ impl Scrubber {
         self.requested_partitions.lock().insert(partition);
     }
 
-    /// Whether a recent full check has ended, and no partition is unreadable or has a gap. A check
-    /// is recent if it began within the last `max_age_ms`. Without a recent check, requests one and
-    /// returns false.
+    /// Whether no partition is unreadable or has a gap. This needs a finished full check that began
+    /// within the last `max_age_ms`. If there is none, requests one and returns false.
     pub fn are_tables_intact(&self, max_age_ms: u64) -> bool {
         let mut full_check = self.full_check.lock();
         if let FullCheck::Ended { started_at } = *full_check
@@ -384,7 +383,7 @@ impl Scrubber {
     ) -> Result<(), NodeError> {
         // If an earlier scrub could not read the partition, ignore `passed_checks`. A table may
         // have been damaged after it passed its check.
-        let has_failed_scan = self.failed_partitions.lock().contains_key(&partition);
+        let has_scrub_failed = self.failed_partitions.lock().contains_key(&partition);
         let mut result = Ok(());
 
         let store = Arc::clone(&self.store);
@@ -395,7 +394,7 @@ impl Scrubber {
             let is_known_damaged =
                 matches!(check_id, DiskCheckId::Table(table) if damaged_tables.contains(&table));
             if is_known_damaged
-                || (!has_failed_scan && self.passed_checks.lock().contains(&check_id))
+                || (!has_scrub_failed && self.passed_checks.lock().contains(&check_id))
             {
                 continue;
             }

@@ -34,13 +34,13 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::skip_damaged;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time limit for checking the tombstones of one purge request. On a slow disk, the unchecked
-/// tombstones stay for the next sweep.
+/// The time limit for checking the tombstones of one purge request. Tombstones that a slow disk
+/// leaves unchecked wait for the next sweep.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::RESPONSE_TIMEOUT_MS / 2);
 /// The maximum number of tombstones in one purge request. With the longest keys they take 512 KiB.
 const BATCH_LEN_MAX: usize = 500;
-/// The maximum pause after a batch of tombstones is purged under high write load. The larger the
-/// batch, the shorter the pause; a full batch has none.
+/// The maximum pause between two purge batches under high write load. The larger the batch, the
+/// shorter the pause after it; a full batch has none.
 const BUSY_PAUSE_MS_MAX: usize = 2000;
 const JOURNAL_LOAD_WINDOW: Duration = Duration::from_secs(3);
 
@@ -91,7 +91,8 @@ struct ExpiryPage {
 }
 
 enum PurgeResponse {
-    Agreed(NodeId, Vec<bool>),
+    /// One flag per proposed tombstone: whether the peer agrees to purge it.
+    Votes(NodeId, Vec<bool>),
     Removed(NodeId),
     Refused(NodeId),
     NoResponse,
@@ -267,7 +268,7 @@ impl Repair {
                         MonotonicTime::from_millis(state_machine.poll_timeout()).remaining();
                     tokio::select! {
                         Some(response) = responses.next(), if !responses.is_empty() => match response {
-                            PurgeResponse::Agreed(peer, agreement_flags) => state_machine.handle_agreement(peer, &agreement_flags, MonotonicTime::now().as_millis()),
+                            PurgeResponse::Votes(peer, agreement_flags) => state_machine.handle_agreement(peer, &agreement_flags, MonotonicTime::now().as_millis()),
                             PurgeResponse::Removed(peer) => state_machine.handle_removed(peer),
                             PurgeResponse::Refused(peer) => state_machine.handle_refusal(peer),
                             PurgeResponse::NoResponse => {}
@@ -307,9 +308,7 @@ impl Repair {
                 return PurgeResponse::NoResponse;
             };
             match frame.response {
-                Response::Purgeable(agreement_flags) => {
-                    PurgeResponse::Agreed(peer, agreement_flags)
-                }
+                Response::Purgeable(agreement_flags) => PurgeResponse::Votes(peer, agreement_flags),
                 Response::Purged => PurgeResponse::Removed(peer),
                 Response::Stored { .. }
                 | Response::Retired1(_)
@@ -570,7 +569,7 @@ impl Repair {
             .positions_of(self.cluster.identity.node);
         self.store
             .is_in_every_backup_chain(key, fingerprint, backup_positions)
-            .is_ok_and(|is_behind| is_behind)
+            .is_ok_and(|is_saved| is_saved)
     }
 
     /// Handles the second phase of a purge: removes the tombstones from this owner, after all
@@ -581,11 +580,11 @@ impl Repair {
         purge_floor: u64,
         tombstones: &[(WireKey, u64)],
     ) -> Response {
-        let parse = |(key, fingerprint): &(WireKey, u64)| {
+        let parse_tombstone = |(key, fingerprint): &(WireKey, u64)| {
             let key = key.to_index_key()?;
             (key.partition() == partition).then_some((key, *fingerprint))
         };
-        let tombstones: Option<Tombstones> = tombstones.iter().map(parse).collect();
+        let tombstones: Option<Tombstones> = tombstones.iter().map(parse_tombstone).collect();
         let Some(tombstones) = tombstones else {
             return Response::Refused(RefusalReason::Unavailable);
         };
@@ -641,7 +640,7 @@ impl Worker<PurgeTaskState> for Repair {
         let view = self.control.view();
         let wall_ms = WallTime::now().as_millis();
         let monotonic_ms = MonotonicTime::now().as_millis();
-        let is_space_short = self.store.is_short_of_space()
+        let is_any_disk_nearly_full = self.store.is_short_of_space()
             || self
                 .cluster
                 .live_nodes()
@@ -658,7 +657,7 @@ impl Worker<PurgeTaskState> for Repair {
                     .due_index()
                     .take_earliest_added(sweep.partition, sweep.section),
             );
-            if is_space_short {
+            if is_any_disk_nearly_full {
                 sweep.shorten_pause(monotonic_ms);
             }
             if !sweep.is_due(wall_ms, monotonic_ms) {

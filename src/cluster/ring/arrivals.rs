@@ -9,9 +9,9 @@ use super::{ListView, RingView, is_counted_owner};
 use ringfort_base::id::NodeId;
 
 impl RingView {
-    /// The number of partitions for which `node` is one of the first three owners and still lacks
-    /// the data. If no partition lacks such a copy on any node, returns the count in `node`'s
-    /// pending transfer instead.
+    /// The number of partitions that `node` has yet to receive. While `incomplete_partition_count`
+    /// is above 0, only partitions that have `node` among their first three owners count. After
+    /// that, all partitions of `node`'s pending transfer count.
     pub fn arriving_at(&self, node: NodeId) -> usize {
         if self.incomplete_partition_count() == 0 {
             let transfer = self.transfers.iter().find(|transfer| transfer.to == node);
@@ -29,7 +29,7 @@ impl RingView {
     pub fn moving_partition_count(&self) -> usize {
         match self.incomplete_partition_count() {
             0 => self.phases.dual_write + self.phases.read_next,
-            missing_count => missing_count,
+            incomplete_count => incomplete_count,
         }
     }
 
@@ -49,6 +49,8 @@ fn any_owner_needs_copy(current: &ListView, next: Option<&ListView>) -> bool {
     owners.iter().any(|id| node_needs_copy(current, next, *id))
 }
 
+/// Whether node `id` is to be one of a partition's first three owners, but lacks its data.
+/// `current` lists the partition's owners now, and `next` lists its future owners during a change.
 fn node_needs_copy(current: &ListView, next: Option<&ListView>, id: NodeId) -> bool {
     // `synced` alone is not enough. A bucket with three replicas uses only the first three owners.
     // So a fourth or later owner can be synced without holding any data of that bucket.
@@ -70,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_awaits_a_copy_until_every_owner_is_synced_in_any_phase() {
+    fn a_partition_needs_a_copy_until_every_owner_is_synced_in_either_list() {
         let before = list(&[4, 1, 2], &[1, 2, 4]);
         let after = list(&[3, 1, 2], &[1, 2]);
 

@@ -41,8 +41,8 @@ pub(super) fn grid_values(unit: Unit, data_max: f64) -> Vec<f64> {
     // same text.
     let step = match unit {
         Unit::Bytes => step_min.max(1.0).log2().ceil().exp2(),
-        Unit::PerSecond => round_up(step_min.max(0.5)),
-        Unit::Microseconds | Unit::Count => round_up(step_min.max(1.0)),
+        Unit::PerSecond => round_up_to_1_2_5(step_min.max(0.5)),
+        Unit::Microseconds | Unit::Count => round_up_to_1_2_5(step_min.max(1.0)),
     };
 
     let step_count = (2..STEPS_MAX)
@@ -55,7 +55,7 @@ pub(super) fn grid_values(unit: Unit, data_max: f64) -> Vec<f64> {
 }
 
 /// Rounds `value` up to the series 1, 2, 5, 10, 20, 50, …
-fn round_up(value: f64) -> f64 {
+fn round_up_to_1_2_5(value: f64) -> f64 {
     let power_of_ten = 10_f64.powf(value.log10().floor());
     [1.0, 2.0, 5.0, 10.0]
         .into_iter()

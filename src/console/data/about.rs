@@ -81,7 +81,7 @@ pub async fn show(
     };
 
     let definition = &stored_bucket.definition;
-    let ttl = definition.ttl_ms.map(units::short_duration);
+    let ttl = definition.ttl_ms.map(units::exact_duration);
     let stored_values =
         json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl });
     page::render(&AboutPage {
@@ -119,7 +119,7 @@ pub async fn show(
 
 /// The submitted definition: replica count (`n`), read quorum (`r`), write quorum (`w`) and TTL.
 #[derive(Deserialize)]
-struct BucketChange {
+struct DefinitionChange {
     n: Option<u8>,
     r: Option<u8>,
     w: Option<u8>,
@@ -136,7 +136,7 @@ pub async fn save_definition(
     // Fail if the bucket no longer exists. Without this check, `put_bucket` would create it again.
     node.control.find_bucket(&bucket).await?;
 
-    let BucketChange { n, r, w, ttl } = DEFINITION_FIELDS.parse_form(&form)?;
+    let DefinitionChange { n, r, w, ttl } = DEFINITION_FIELDS.parse_form(&form)?;
     let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
     let options = BucketOptions {
         n,

@@ -8,7 +8,7 @@ use crate::data::flow::DataFlows;
 use crate::data::promise;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page};
-use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_base::limits::CONSOLE_PAGE_ROWS_MAX;
 use ringfort_diagnostics::activity::Activity;
 use ringfort_diagnostics::history::series::Range;
 use ringfort_http::query::Query;
@@ -62,11 +62,11 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         .iter()
         .filter(|(name, _)| cursor.is_none_or(|cursor| name.as_str() > cursor));
     let mut rows: Vec<BucketRow> = buckets_after_cursor
-        .take(PAGE_ROWS_MAX + 1)
+        .take(CONSOLE_PAGE_ROWS_MAX + 1)
         .map(|(name, bucket)| bucket_row(&node, name, bucket, &activity))
         .collect();
-    let has_more = rows.len() > PAGE_ROWS_MAX;
-    rows.truncate(PAGE_ROWS_MAX);
+    let has_more = rows.len() > CONSOLE_PAGE_ROWS_MAX;
+    rows.truncate(CONSOLE_PAGE_ROWS_MAX);
 
     let last_row = if has_more { rows.last() } else { None };
     let next_url = last_row.map(|last_row| {

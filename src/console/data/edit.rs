@@ -195,19 +195,19 @@ impl Editor {
     /// Returns the write that the form requests and its time to live, or `None` if no write is
     /// needed.
     ///
-    /// If the user changed only the content or only the expiry, the other is taken from the stored
+    /// If the user left the content or the expiry unchanged, that part is copied from the stored
     /// value, because the form may not show it exactly.
     fn to_write_if_changed(
         &self,
         target: &EditedKey,
         value: Option<&ReadValue>,
     ) -> Result<Option<(Action, Option<u64>)>, Problem> {
-        let initial_form = Self::for_sibling(&target.bucket, &target.key, value, 0);
+        let initial_editor = Self::for_sibling(&target.bucket, &target.key, value, 0);
         // Even an unedited form needs a write in two cases. If the key has several siblings, the
         // write replaces them. If the key has changed since the form was opened, the write fails
         // and so reports the conflict.
         let unchanged_stored_value =
-            if initial_form.merges || initial_form.base.state != self.base.state {
+            if initial_editor.merges || initial_editor.base.state != self.base.state {
                 None
             } else {
                 value
@@ -219,11 +219,12 @@ impl Editor {
         };
 
         let is_same_body = if self.fields.is_empty() {
-            is_same_text(&self.text, &initial_form.text)
+            is_same_text(&self.text, &initial_editor.text)
         } else {
-            self.fields == initial_form.fields
+            self.fields == initial_editor.fields
         };
-        let is_same_content = is_same_body && self.content_type == initial_form.content_type.trim();
+        let is_same_content =
+            is_same_body && self.content_type == initial_editor.content_type.trim();
         let is_same_expiry =
             self.ttl == self.ttl_shown && self.ttl.is_empty() == remaining_ttl_ms.is_none();
         if is_same_content && is_same_expiry {
@@ -470,7 +471,7 @@ pub async fn save(
     match Box::pin(save_future).await {
         Ok(message_key) => Ok(target.redirect(message_key)),
         Err(problem) => {
-            Box::pin(target.show_refusal(&node, &context, &parts, problem, Some(editor))).await
+            Box::pin(target.show_problem(&node, &context, &parts, problem, Some(editor))).await
         }
     }
 }
@@ -506,7 +507,7 @@ pub async fn keep_sibling(
     };
     let Some((action, ttl_ms)) = chosen_write else {
         return target
-            .show_refusal(&node, &context, &parts, conflict_problem(""), None)
+            .show_problem(&node, &context, &parts, conflict_problem(""), None)
             .await;
     };
 
@@ -514,7 +515,7 @@ pub async fn keep_sibling(
         Ok(()) => Ok(target.redirect("kept")),
         Err(error) => {
             target
-                .show_refusal(&node, &context, &parts, to_problem(error, ""), None)
+                .show_problem(&node, &context, &parts, to_problem(error, ""), None)
                 .await
         }
     }
@@ -544,7 +545,7 @@ pub async fn delete(
         )),
         Err(error) => {
             target
-                .show_refusal(&node, &context, &parts, to_problem(error, ""), None)
+                .show_problem(&node, &context, &parts, to_problem(error, ""), None)
                 .await
         }
     }
@@ -613,7 +614,7 @@ impl EditedKey {
     /// Shows `problem` beside the key's current values, or without them if the key cannot be read.
     /// If the values are shown, the editor's `base` becomes their version, so that saving again
     /// overwrites them.
-    async fn show_refusal(
+    async fn show_problem(
         &self,
         node: &Node,
         context: &RequestContext,
@@ -664,7 +665,7 @@ async fn store_if_unchanged(
     };
     let bucket = &target.bucket;
     let key = target.key.clone();
-    let audited_change = if matches!(action, Action::Delete) {
+    let edit_kind = if matches!(action, Action::Delete) {
         ManualEditKind::DeleteValue
     } else {
         ManualEditKind::EditValue
@@ -674,7 +675,7 @@ async fn store_if_unchanged(
         .put_if_unchanged(bucket, key, action, seen_version.state.clone(), options)
         .await?;
     node.control
-        .audit_manual_edit(&context.caller, audited_change, bucket, &target.key)
+        .audit_manual_edit(&context.caller, edit_kind, bucket, &target.key)
         .await;
     Ok(())
 }

@@ -10,7 +10,7 @@ use crate::form::Form;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::upload::Upload;
 use crate::{data, page};
-use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_base::limits::CONSOLE_PAGE_ROWS_MAX;
 use ringfort_base::{codec, time};
 use ringfort_features::files::UploadOptions;
 use ringfort_http::query::Query;
@@ -120,7 +120,11 @@ impl FilesPage {
         };
         let file_list = node
             .files
-            .list(&node.files.bucket(&bucket).await?, range, PAGE_ROWS_MAX)
+            .list(
+                &node.files.bucket(&bucket).await?,
+                range,
+                CONSOLE_PAGE_ROWS_MAX,
+            )
             .await?;
 
         let mut next_key = file_list.next_after;

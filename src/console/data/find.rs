@@ -114,7 +114,7 @@ pub struct ValueSearch<'f> {
     pub forces_scan: bool,
 }
 
-/// How the rows were found.
+/// The search method that found the rows.
 pub enum Method {
     Index {
         name: String,
@@ -194,18 +194,18 @@ impl TextSearch {
 impl ValueSearch<'_> {
     /// The name and type of the column's index.
     pub fn index(&self, node: &Node) -> Option<(String, Type)> {
-        let id = node.control.local_bucket(self.bucket).ok()?.id;
+        let bucket_id = node.control.local_bucket(self.bucket).ok()?.id;
         let field = pointer::format_path(self.path?);
         let state = node.control.state();
         state
-            .schema(id)
+            .schema(bucket_id)
             .indexes
             .iter()
             .find(|(_, index)| index.field == field)
             .map(|(name, index)| (name.clone(), index.of_type))
     }
 
-    fn index_query(&self, index_name: String, of_type: Type, limit: usize) -> Query {
+    fn index_query(&self, index_name: String, index_type: Type, limit: usize) -> Query {
         let non_empty = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
         let base_query = Query {
             index_name,
@@ -215,7 +215,7 @@ impl ValueSearch<'_> {
             ..Query::default()
         };
 
-        match (of_type, self.text.split_once("..")) {
+        match (index_type, self.text.split_once("..")) {
             (Type::Text, _) => Query {
                 starts_with: non_empty(self.text),
                 ..base_query

@@ -43,7 +43,7 @@ struct KeysPage {
     bucket: String,
     url: String,
     kind: Kind,
-    /// The data flows into and out of the bucket, such as imports and outgoing change feeds.
+    /// The bucket's inputs and outputs, such as imports and outgoing change feeds.
     flow: DataFlows,
     /// The content of the search field: a key prefix, or a text to find in the values. Empty if it
     /// is not UTF-8.

@@ -7,7 +7,7 @@ use crate::data::find::{self, Column, Method, ValueSearch};
 use crate::data::survey::{KeyScan, KeyScanBudget, KeyScope};
 use crate::data::table::{self, Table, TableEntry};
 use crate::{data, show};
-use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_base::limits::CONSOLE_PAGE_ROWS_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_kv::list::{Bounds, ListRange, ResultPage};
@@ -21,8 +21,9 @@ use ringfort_runtime::error::NodeError;
 /// The row limit of the trial search that precedes a newest-first search. The trial shows whether
 /// the full search can use an index.
 const TRIAL_SEARCH_ROWS: usize = 16;
-/// The bookkeeping fields that Ringfort stores with each stateful object of the deployed app. The
-/// table hides them, because their columns would push the app's fields off the screen.
+/// The bookkeeping fields that Ringfort stores with each app object (a stateful instance of a class
+/// of the deployed app). The table hides them, because their columns would push the app's fields
+/// off the screen.
 const INTERNAL_FIELDS: [&str; 5] = ["due", "format", "wake_at", "out", "done"];
 
 /// The parameters of one listing.
@@ -181,7 +182,13 @@ impl ListOptions<'_> {
         let page = self
             .node
             .kv
-            .list_between(self.bucket, range, Bounds::default(), PAGE_ROWS_MAX, true)
+            .list_between(
+                self.bucket,
+                range,
+                Bounds::default(),
+                CONSOLE_PAGE_ROWS_MAX,
+                true,
+            )
             .await?;
 
         let table = self.build_table(table_entries(&page), None);
@@ -246,7 +253,7 @@ impl ListOptions<'_> {
         )
         .await?;
         let entries = scan
-            .read_entries(self.node, self.bucket, PAGE_ROWS_MAX)
+            .read_entries(self.node, self.bucket, CONSOLE_PAGE_ROWS_MAX)
             .await?;
         let table = self.build_table(entries, searched_column);
 
@@ -303,7 +310,7 @@ impl ListOptions<'_> {
         let mut row_limit = if self.is_newest_first {
             TRIAL_SEARCH_ROWS
         } else {
-            PAGE_ROWS_MAX
+            CONSOLE_PAGE_ROWS_MAX
         };
         let (page, method, matched_column, table) = loop {
             let (page, method) = filter.find(self.node, row_limit).await?;

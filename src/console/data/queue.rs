@@ -134,9 +134,9 @@ pub async fn show(
         group_limit = (group_limit * PAGE_JOBS_TARGET / job_list.jobs.len()).max(1);
     };
 
-    let searches_groups =
+    let is_group_search =
         query.text("find")?.is_some() && list_kind == ListKind::Group && job_list.jobs.is_empty();
-    let similar_groups = if searches_groups {
+    let similar_groups = if is_group_search {
         node.queues.find_groups(&queue, &Phrase::new(group)).await?
     } else {
         Default::default()
@@ -145,7 +145,7 @@ pub async fn show(
     let url = data::bucket_url(&bucket);
     let list_url = format!("{url}?show={}", list_kind.name());
     // A search for groups reads the whole queue, so its result page does not refresh itself.
-    let mut page = if searches_groups {
+    let mut page = if is_group_search {
         Page::new(node, context, Section::App, &bucket)
     } else {
         Page::live(node, context, Section::App, &bucket)
@@ -153,8 +153,9 @@ pub async fn show(
     if list_kind == ListKind::Group && query.text("find")?.is_some() {
         page.current_url = format!("{url}?group={}", show::escaped(group));
     }
-    // Add `show` to the URL that live refreshes use. Without it, the list depends on whether there
-    // are dead jobs, so a refresh could switch lists just as the user clicks a button.
+    // Add the query parameter `show` to the URL that live refreshes use. Without it, the list
+    // depends on whether there are dead jobs, so a refresh could switch lists just as the user
+    // clicks a button.
     if list_kind != ListKind::Group && query.text("show")?.is_none() {
         page.current_url = format!("{list_url}&{}", uri.query().unwrap_or_default())
             .trim_end_matches('&')

@@ -86,6 +86,7 @@ enum FieldKind {
     Json,
 }
 
+/// Appends a row for each leaf field of `json`, which is the value at `path` in the record.
 fn collect_rows(
     path: &[String],
     json: &str,
@@ -189,6 +190,7 @@ impl RecordPage {
         Err(stale::conflict_error(detail).with_field("value"))
     }
 
+    /// Reads the record, and builds its page.
     async fn of(
         node: &Node,
         context: &RequestContext,

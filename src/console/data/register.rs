@@ -17,7 +17,7 @@ use crate::form::Form;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_base::codec;
-use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_base::limits::CONSOLE_PAGE_ROWS_MAX;
 use ringfort_features::register::{IdFilter, IdView, RefusedView, SavedState};
 use ringfort_http::path::Param;
 use ringfort_http::query::Query;
@@ -141,7 +141,7 @@ pub async fn list_ids(
         prefix,
         after,
         holder_name: Some(holder_name.clone()).filter(|holder_name| !holder_name.is_empty()),
-        limit: PAGE_ROWS_MAX,
+        limit: CONSOLE_PAGE_ROWS_MAX,
     };
     let (ids, next_cursor) = node.registers.list_ids(&bucket, filter).await?;
     let state_entries = stream::iter(ids.clone()).map(|view| read_state_entry(node, &bucket, view));

@@ -19,7 +19,7 @@ use crate::form::Form;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_base::codec;
-use ringfort_base::limits::{KEY_BYTES_MAX, PAGE_ROWS_MAX};
+use ringfort_base::limits::{CONSOLE_PAGE_ROWS_MAX, KEY_BYTES_MAX};
 use ringfort_base::time::MonotonicTime;
 use ringfort_http::problem::Problem;
 use ringfort_kv::Keys;
@@ -31,7 +31,7 @@ use ringfort_runtime::error::NodeError;
 pub const PATH: &str = "/data/{bucket}/delete-keys";
 /// The size limit of a submitted form. It fits a full page of maximum-length keys in base64, each
 /// with its ETag.
-pub const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
+pub const FORM_BYTES_MAX: usize = 2 * CONSOLE_PAGE_ROWS_MAX * KEY_BYTES_MAX;
 /// A request starts no further deletes after this time, so that its response arrives before a proxy
 /// times out.
 const DELETE_TIME_LIMIT: Duration = Duration::from_secs(15);
@@ -87,8 +87,8 @@ pub async fn delete(
         .values("seen")
         .map(parse_key_and_tag)
         .collect::<Result<BTreeMap<_, _>, _>>()?;
-    if selected_keys.len().max(confirmed_keys.len()) > PAGE_ROWS_MAX {
-        let detail = format!("select at most {PAGE_ROWS_MAX} keys; nothing was changed");
+    if selected_keys.len().max(confirmed_keys.len()) > CONSOLE_PAGE_ROWS_MAX {
+        let detail = format!("select at most {CONSOLE_PAGE_ROWS_MAX} keys; nothing was changed");
         return Err(Problem::bad_request("bad_form", detail).into());
     }
 
@@ -121,8 +121,8 @@ fn decode_key(base64: &str) -> Result<Vec<u8>, Problem> {
     codec::from_base64url(base64).ok_or_else(malformed_selection)
 }
 
-fn parse_key_and_tag(key_dot_tag: &str) -> Result<(Vec<u8>, String), Problem> {
-    let (key, tag) = key_dot_tag
+fn parse_key_and_tag(key_with_tag: &str) -> Result<(Vec<u8>, String), Problem> {
+    let (key, tag) = key_with_tag
         .split_once('.')
         .ok_or_else(malformed_selection)?;
     Ok((decode_key(key)?, tag.to_owned()))
@@ -134,7 +134,7 @@ impl SelectionPage {
         let read_entry = |key: Vec<u8>| async move {
             let key = Key::new(key)?;
             let value = node.kv.get(bucket, &key, ReadOptions::default()).await?;
-            let key_dot_tag = format!(
+            let key_with_tag = format!(
                 "{}.{}",
                 codec::base64url(key.as_bytes()),
                 Keys::state_tag(value.as_ref())
@@ -142,7 +142,7 @@ impl SelectionPage {
             Ok::<_, NodeError>(
                 value
                     .and_then(|value| TableEntry::of_value(&key, &value))
-                    .map(|entry| (entry, key_dot_tag)),
+                    .map(|entry| (entry, key_with_tag)),
             )
         };
 

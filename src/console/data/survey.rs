@@ -9,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::data::find::ValueSearch;
 use crate::data::table::TableEntry;
-use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX, PAGE_ROWS_MAX};
+use ringfort_base::limits::{CONSOLE_PAGE_ROWS_MAX, KEY_BYTES_MAX, LIST_PAGE_MAX};
 use ringfort_base::time::MonotonicTime;
 use ringfort_kv::list::{KeyListPage, ListRange, ListedKey, PAGE_VALUE_BYTES_MAX};
 use ringfort_node::Node;
@@ -133,7 +133,7 @@ impl KeyScan {
             scan.newest_keys.sort_by_cached_key(|listed_key| {
                 Reverse((listed_key.modified_ms, listed_key.key.clone()))
             });
-            scan.newest_keys.truncate(PAGE_ROWS_MAX + 1);
+            scan.newest_keys.truncate(CONSOLE_PAGE_ROWS_MAX + 1);
 
             scan.is_complete = resume_after.is_none();
             if scan.is_complete

@@ -85,7 +85,7 @@ pub struct KeyRow {
 }
 
 impl Cell {
-    fn remark(text: &str) -> Self {
+    fn placeholder(text: &str) -> Self {
         Self {
             text: text.to_owned(),
             is_remark: true,
@@ -93,9 +93,9 @@ impl Cell {
         }
     }
 
-    fn of(json: &str, chars_max: usize) -> Self {
+    fn from_json(json: &str, chars_max: usize) -> Self {
         if json == "null" {
-            return Self::remark(json);
+            return Self::placeholder(json);
         }
 
         let full_text = serde_json::from_str::<String>(json).unwrap_or_else(|_not_a_string| {
@@ -146,8 +146,8 @@ impl TableEntry {
         entry
     }
 
-    /// Returns the entry for a single value. `stored_type` is the stored form of the content type,
-    /// which also includes the content encoding, such as gzip.
+    /// Returns the entry for a key with a single value, `body`. `stored_type` is the value's stored
+    /// content type, which also holds its content encoding, such as gzip.
     pub fn of_body(listed: ListedKey, stored_type: &str, body: &[u8]) -> Self {
         let mut entry = Self {
             listed,
@@ -160,11 +160,11 @@ impl TableEntry {
 
     /// Returns an entry that shows a placeholder, such as `cannot be read now`, in place of its
     /// value.
-    pub fn with_placeholder(listed: ListedKey, remark: &str) -> Self {
+    pub fn with_placeholder(listed: ListedKey, placeholder: &str) -> Self {
         Self {
             listed,
             sibling_count: 1,
-            fields: vec![(Vec::new(), Cell::remark(remark))],
+            fields: vec![(Vec::new(), Cell::placeholder(placeholder))],
         }
     }
 
@@ -196,7 +196,7 @@ impl TableEntry {
             None
         };
 
-        let remark = match std::str::from_utf8(decompressed.as_deref().unwrap_or(body)) {
+        let placeholder = match std::str::from_utf8(decompressed.as_deref().unwrap_or(body)) {
             _ if !encoding.is_empty() && decompressed.is_none() => "compressed",
             Ok("") => "empty",
             Ok(text) if !text.contains('\0') => {
@@ -204,7 +204,8 @@ impl TableEntry {
             }
             Ok(_) | Err(_) => "binary",
         };
-        self.fields.push((Vec::new(), Cell::remark(remark)));
+        self.fields
+            .push((Vec::new(), Cell::placeholder(placeholder)));
     }
 
     fn add_json_cells(&mut self, path: Vec<String>, json: &str) {
@@ -222,7 +223,7 @@ impl TableEntry {
         };
 
         let Some(JsonMembers(members)) = object.filter(splits_into_columns) else {
-            let cell = Cell::of(
+            let cell = Cell::from_json(
                 json,
                 if path.is_empty() {
                     2 * CELL_CHARS_MAX

@@ -236,7 +236,7 @@ impl KeyPage {
             bucket,
             key,
             preview_mode,
-            first_sibling_index: first_sibling,
+            first_sibling_index: requested_index,
             notice,
             editor,
         } = page_options;
@@ -269,7 +269,7 @@ impl KeyPage {
                 .cloned()
                 .unwrap_or_else(|| id.to_string())
         };
-        let first_sibling_index = first_sibling.min(live_siblings.len().saturating_sub(1));
+        let first_sibling_index = requested_index.min(live_siblings.len().saturating_sub(1));
         let shown_siblings = live_siblings
             .iter()
             .enumerate()
@@ -346,8 +346,8 @@ struct ValueRenderer<'a> {
 /// Each value has three URLs: edit, download and inline image.
 const URLS_PER_VALUE: usize = 3;
 
-/// Returns how many values fit on a page, at least one. Their markup is limited to two fifths of
-/// `budget_bytes`.
+/// Returns how many values fit on a page, at least one. `budget_bytes` is the page's size budget
+/// for the values and the editor. The values' markup may use two fifths of it.
 fn values_per_page(budget_bytes: usize, url: &str) -> usize {
     (budget_bytes * 2 / 5 / (VALUE_MARKUP_BYTES + URLS_PER_VALUE * url.len())).max(1)
 }
@@ -481,12 +481,12 @@ fn set_safe_headers(headers: &mut HeaderMap, image_media_type: Option<&'static s
     );
 
     if image_media_type.is_none()
-        && let Ok(name) = HeaderValue::from_str(&format!(
+        && let Ok(disposition) = HeaderValue::from_str(&format!(
             "attachment; filename=\"{}\"",
             file_name(key.as_bytes())
         ))
     {
-        headers.insert(header::CONTENT_DISPOSITION, name);
+        headers.insert(header::CONTENT_DISPOSITION, disposition);
     }
 }
 

@@ -20,7 +20,7 @@ use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
 use ringfort_proto::kv::key;
 use ringfort_runtime::control::buckets::BucketOptions;
 
-/// The user's answers.
+/// The user's answers to the wizard's questions about the new bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Answers {
     bucket_name: String,

@@ -231,7 +231,7 @@ fn partition_row(partition: &PartitionConvergence, names: &BTreeMap<NodeId, &str
 /// Returns the CSS class and the text of the page's headline, which states the most serious
 /// finding.
 fn build_headline(nodes: &[NodeConvergence]) -> (&'static str, String) {
-    let name_machines = |predicate: &dyn Fn(&NodeConvergence) -> bool| -> Option<String> {
+    let machines_where = |predicate: &dyn Fn(&NodeConvergence) -> bool| -> Option<String> {
         let names: Vec<&str> = nodes
             .iter()
             .filter(|row| predicate(row))
@@ -254,7 +254,7 @@ fn build_headline(nodes: &[NodeConvergence]) -> (&'static str, String) {
     };
     let differs_in_part = |part: Part| move |row: &NodeConvergence| row.differs_in.contains(&part);
 
-    if let Some(names) = name_machines(&|row| {
+    if let Some(names) = machines_where(&|row| {
         differs_in_part(Part::Control)(row) || differs_in_part(Part::Layout)(row)
     }) {
         let verb = singular_or_plural(&names, "has", "have");
@@ -266,7 +266,7 @@ fn build_headline(nodes: &[NodeConvergence]) -> (&'static str, String) {
         );
     }
 
-    if let Some(names) = name_machines(&|row| row.verdict == AgreementVerdict::Silent) {
+    if let Some(names) = machines_where(&|row| row.verdict == AgreementVerdict::Silent) {
         let verb_phrase = singular_or_plural(
             &names,
             "does not answer: its copies are",
@@ -275,7 +275,7 @@ fn build_headline(nodes: &[NodeConvergence]) -> (&'static str, String) {
         return ("warn", format!("{names} {verb_phrase} not compared."));
     }
 
-    if let Some(names) = name_machines(&|row| row.scrub_failed) {
+    if let Some(names) = machines_where(&|row| row.scrub_failed) {
         return (
             "warn",
             format!(
@@ -285,7 +285,7 @@ fn build_headline(nodes: &[NodeConvergence]) -> (&'static str, String) {
         );
     }
 
-    if let Some(names) = name_machines(&|row| row.uncompared_for_s.is_some()) {
+    if let Some(names) = machines_where(&|row| row.uncompared_for_s.is_some()) {
         return (
             "warn",
             format!("{names} cannot be compared with this one, so the copies may differ."),
@@ -296,7 +296,7 @@ fn build_headline(nodes: &[NodeConvergence]) -> (&'static str, String) {
         return ("warn", sentence);
     }
 
-    if let Some(names) = name_machines(&|row| row.verdict == AgreementVerdict::Behind) {
+    if let Some(names) = machines_where(&|row| row.verdict == AgreementVerdict::Behind) {
         let lag_entries_max = nodes
             .iter()
             .map(|row| row.log_entries_behind)
@@ -312,7 +312,7 @@ fn build_headline(nodes: &[NodeConvergence]) -> (&'static str, String) {
         );
     }
 
-    if let Some(names) = name_machines(&|row| row.verdict == AgreementVerdict::Differs) {
+    if let Some(names) = machines_where(&|row| row.verdict == AgreementVerdict::Differs) {
         let verb = singular_or_plural(&names, "does", "do");
         return (
             "warn",
@@ -320,7 +320,7 @@ fn build_headline(nodes: &[NodeConvergence]) -> (&'static str, String) {
         );
     }
 
-    if let Some(names) = name_machines(&|row| row.data.is_none()) {
+    if let Some(names) = machines_where(&|row| row.data.is_none()) {
         let verb = singular_or_plural(
             &names,
             "is still comparing its",

@@ -231,7 +231,7 @@ pub async fn show_details(
     node.last_minutes
         .refresh_records(id, view.fetch_error)
         .await;
-    view.black_box_records = node.last_minutes.recent_records(id);
+    view.black_box_records = node.last_minutes.cached_records(id);
 
     let title = format!("Details of {}", view.name);
     let page = Page::live(&node, &context, Section::Machines, &title);

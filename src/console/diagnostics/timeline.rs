@@ -29,8 +29,8 @@ use ringfort_observe::event::Kind;
 
 pub const TIMELINE_PATH: &str = "/timeline";
 
-/// The maximum time between an alarm's event and the event of the alarm that caused it. Events that
-/// are further apart count as unrelated.
+/// The maximum time between the timeline entries of an alarm and of the alarm that caused it.
+/// Alarms that are further apart count as unrelated.
 const CONSEQUENCE_WINDOW_MS: u64 = 60_000;
 /// The selectable periods, as pairs of `since` parameter value and label.
 pub const PERIODS: [(&str, &str); 5] = [

@@ -10,7 +10,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use super::devices::{Sighting, Standing};
+use super::devices::{LastKnownStatus, Standing};
 use crate::data::listing;
 use crate::data::preview::{self, Preview, PreviewMode};
 use crate::data::queue::QueuePage;
@@ -95,7 +95,7 @@ enum PartContent {
 struct PresenceRow {
     bucket: String,
     id: String,
-    sighting: Sighting,
+    sighting: LastKnownStatus,
     machines: String,
     value: String,
 }
@@ -266,7 +266,7 @@ impl DevicePage {
                 .extend(part.present.iter().map(|present| PresenceRow {
                     bucket: part.bucket.clone(),
                     id: present.id.clone(),
-                    sighting: Sighting::of_present(present),
+                    sighting: LastKnownStatus::of_present(present),
                     machines: present.machines.join(", "),
                     value: data::shown_short(present.shown().as_bytes()),
                 }));
@@ -277,7 +277,7 @@ impl DevicePage {
                     .map(|departure| PresenceRow {
                         bucket: part.bucket.clone(),
                         id: departure.id.to_string(),
-                        sighting: Sighting::of_departure(departure),
+                        sighting: LastKnownStatus::of_departure(departure),
                         machines: String::new(),
                         value: String::new(),
                     }),

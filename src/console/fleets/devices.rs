@@ -44,7 +44,7 @@ pub enum Standing {
 
 /// The last known status of a presence id, with its time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Sighting {
+pub struct LastKnownStatus {
     pub standing: Standing,
     /// When the presence id came online. For a departed id, when it went offline.
     pub at: String,
@@ -81,7 +81,7 @@ pub struct PresenceDevices {
 pub struct PresenceDeviceRow {
     pub id: String,
     pub url: String,
-    pub sighting: Sighting,
+    pub sighting: LastKnownStatus,
     pub is_blocked: bool,
 }
 
@@ -137,7 +137,7 @@ impl Standing {
     }
 }
 
-impl Sighting {
+impl LastKnownStatus {
     pub fn of_present(present: &Present) -> Self {
         Self {
             standing: Standing::of(&present.state),
@@ -199,25 +199,25 @@ impl PresenceDevices {
         filter: &PresenceFilter,
     ) -> Result<Self, NodeError> {
         let fleet = node.control.state().fleet(fleet_name)?.clone();
-        let (sightings_by_device, is_partial) =
-            load_sightings(node, &fleet.definition, &filter.prefix).await?;
+        let (statuses_by_device, is_partial) =
+            load_statuses(node, &fleet.definition, &filter.prefix).await?;
 
-        let departed_count = sightings_by_device
+        let departed_count = statuses_by_device
             .values()
             .filter(|sighting| sighting.standing == Standing::Departed)
             .count() as u64;
-        let has_unknown_status = sightings_by_device
+        let has_unknown_status = statuses_by_device
             .values()
             .any(|sighting| sighting.standing == Standing::Unknown);
         let mut devices = Self {
-            online_or_unknown_count: sightings_by_device.len() as u64 - departed_count,
+            online_or_unknown_count: statuses_by_device.len() as u64 - departed_count,
             has_unknown_status,
             departed_count,
             is_partial,
             ..Self::default()
         };
 
-        for (id, sighting) in sightings_by_device
+        for (id, sighting) in statuses_by_device
             .into_iter()
             .filter(|(id, sighting)| *id >= filter.from && filter.accepts(sighting.standing))
         {
@@ -239,19 +239,18 @@ impl PresenceDevices {
     }
 }
 
-/// Returns one [`Sighting`] per device id: the one with the highest status, and among those the
-/// latest. Also returns whether some online presence ids were not read, because of
-/// [`ONLINE_IDS_MAX`].
-async fn load_sightings(
+/// Returns the highest status among each device's presence ids; on a tie, the latest wins. Also
+/// returns whether some online presence ids were not read, because of [`ONLINE_IDS_MAX`].
+async fn load_statuses(
     node: &Node,
     definition: &FleetDefinition,
     device_id_prefix: &str,
-) -> Result<(BTreeMap<String, Sighting>, bool), NodeError> {
+) -> Result<(BTreeMap<String, LastKnownStatus>, bool), NodeError> {
     let presence_buckets = node.presence.enabled_bucket_names();
     let mut patterns = IdPattern::all_in_fleet(definition);
     patterns.retain(|pattern| presence_buckets.contains(&pattern.bucket));
 
-    let mut sightings_by_device = BTreeMap::<String, Sighting>::new();
+    let mut statuses_by_device = BTreeMap::<String, LastKnownStatus>::new();
     let mut is_partial = false;
     for pattern in &patterns {
         let presence_id_prefix = format!("{}{device_id_prefix}", pattern.before_id);
@@ -270,20 +269,20 @@ async fn load_sightings(
             .await?;
         is_partial |= listing.next.is_some();
 
-        let present_sightings = listing
+        let present_statuses = listing
             .ids
             .iter()
-            .map(|present| (present.id.as_str(), Sighting::of_present(present)));
-        let departed_sightings = departures
+            .map(|present| (present.id.as_str(), LastKnownStatus::of_present(present)));
+        let departed_statuses = departures
             .iter()
-            .map(|departure| (&*departure.id, Sighting::of_departure(departure)));
-        for (presence_id, sighting) in present_sightings.chain(departed_sightings) {
+            .map(|departure| (&*departure.id, LastKnownStatus::of_departure(departure)));
+        for (presence_id, sighting) in present_statuses.chain(departed_statuses) {
             if let Some(device_id) = pattern.device_id(presence_id)
-                && sightings_by_device.get(device_id) < Some(&sighting)
+                && statuses_by_device.get(device_id) < Some(&sighting)
             {
-                sightings_by_device.insert(device_id.to_owned(), sighting);
+                statuses_by_device.insert(device_id.to_owned(), sighting);
             }
         }
     }
-    Ok((sightings_by_device, is_partial))
+    Ok((statuses_by_device, is_partial))
 }

@@ -165,13 +165,13 @@ fn count_by_level(lines: &[LineView]) -> Vec<(Level, u64)> {
 /// Stacks the segments of a bar, with the most severe level at the bottom.
 fn segments(counts: &[(Level, u64)], peak_line_count: u64) -> Vec<Segment> {
     let mut y = 100.0;
-    let segment = |&(level, count): &(Level, u64)| {
+    let build_segment = |&(level, count): &(Level, u64)| {
         let height =
             (100.0 * count as f64 / peak_line_count as f64).max(SEGMENT_HEIGHT_PERCENT_MIN);
         y -= height;
         Segment { level, y, height }
     };
-    counts.iter().map(segment).collect()
+    counts.iter().map(build_segment).collect()
 }
 
 fn ticks(start_ms: u64, bar_duration_ms: u64, width_in_bars: u64) -> Vec<Tick> {

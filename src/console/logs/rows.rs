@@ -7,7 +7,7 @@ use askama::filters::Safe;
 
 use crate::show;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::LOG_ROWS_MAX;
+use ringfort_base::limits::CONSOLE_LOG_ROWS_MAX;
 use ringfort_base::time;
 use ringfort_diagnostics::log_search::LineView;
 use ringfort_observe::crash::CrashId;
@@ -26,7 +26,7 @@ const VARYING_FIELDS: [&str; 2] = ["request_id", "said_at"];
 /// A line and its repeats.
 pub(super) struct RepeatGroup {
     pub(super) newest: LogRow,
-    /// The id of the crash report, if the newest line announces one.
+    /// The id of the crash report, if the newest line is about a crash.
     pub(super) report: Option<CrashId>,
     /// The ids and names of the machines that the lines are about.
     pub(super) machines: BTreeMap<NodeId, String>,
@@ -72,7 +72,7 @@ pub(super) fn group_repeats(
 
     for line in lines.into_iter().rev() {
         let key = line.record.key();
-        let is_full = groups.len() == LOG_ROWS_MAX;
+        let is_full = groups.len() == CONSOLE_LOG_ROWS_MAX;
         let matching_group = groups.iter_mut().rev().find(|group| {
             repeat_mode == RepeatMode::Fold && is_repeat(&line.record, &group.oldest.record)
         });
@@ -140,7 +140,7 @@ impl RepeatGroup {
     }
 }
 
-/// Returns the id and the reason of the crash report that a line announces.
+/// If the line is about a crash, returns the id of the crash report and the crash's reason.
 fn crash_report(record: &LogRecord) -> Option<(CrashId, &str)> {
     Some((
         CrashId::parse(record.fields.get("id")?)?,
@@ -157,6 +157,7 @@ fn subject_machine(line: &LineView, machine_names: &BTreeMap<NodeId, String>) ->
     (*node, name.clone())
 }
 
+/// Whether the two lines belong in one row: they are close in time, and have the same content.
 fn is_repeat(older: &LogRecord, newer: &LogRecord) -> bool {
     if newer.stamp.ms().saturating_sub(older.stamp.ms()) > REPEAT_GAP_MS_MAX
         || older.message != newer.message

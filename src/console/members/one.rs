@@ -108,8 +108,10 @@ struct MemberDetails {
     member: MemberView,
     is_local: bool,
     state_indicator: StatusIndicator,
+    /// The state of this node's connection to the machine.
     link_indicator: StatusIndicator,
     serving_indicator: StatusIndicator,
+    /// A sentence that explains the machine's state.
     explanation: String,
     drain: Option<DrainView>,
     /// Text that states whether the machine is a Raft voter. Raft replicates the cluster's

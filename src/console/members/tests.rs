@@ -73,7 +73,7 @@ fn member(id: u64) -> MemberView {
     }
 }
 
-fn download_bytes(html: &str) -> usize {
+fn download_size(html: &str) -> usize {
     let static_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../static");
     let compressed_size = |file: &&str| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
@@ -168,9 +168,9 @@ fn timed_a_page_of_ten_thousand_machines_renders_within_two_seconds() {
 fn ten_thousand_machines_are_paged_within_the_size_limit() {
     let html = render_page(rows(10_000), filter_from_url("/members"));
     assert!(
-        download_bytes(&html) <= PAGE_BYTES_MAX,
+        download_size(&html) <= PAGE_BYTES_MAX,
         "{} bytes",
-        download_bytes(&html)
+        download_size(&html)
     );
     assert_eq!(shown_ids(&html), (1..=50).collect::<Vec<_>>());
     assert!(
@@ -193,14 +193,14 @@ fn ten_thousand_machines_are_paged_within_the_size_limit() {
         (MEMBERS_ROWS_MAX, None)
     );
     assert!(
-        download_bytes(&html) <= PAGE_BYTES_MAX,
+        download_size(&html) <= PAGE_BYTES_MAX,
         "{} bytes",
-        download_bytes(&html)
+        download_size(&html)
     );
     assert!(
         html.contains("9951 to 10000 of 10000"),
         "{} bytes",
-        download_bytes(&html)
+        download_size(&html)
     );
 }
 
@@ -220,9 +220,9 @@ fn next_links_list_each_machine_once_and_previous_links_retrace_the_pages() {
     loop {
         let html = render_page(rows_needing_attention(), filter_from_url(&url));
         assert!(
-            download_bytes(&html) <= PAGE_BYTES_MAX,
+            download_size(&html) <= PAGE_BYTES_MAX,
             "{} bytes",
-            download_bytes(&html)
+            download_size(&html)
         );
         seen_ids.extend(shown_ids(&html));
         ids_by_page.push(shown_ids(&html));

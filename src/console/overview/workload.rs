@@ -88,9 +88,8 @@ impl Workload {
         }
         traffic_rows.retain(|row| row.total.calls > 0.0);
 
-        // The app's total is its client requests plus its background runs. Counting runs of its
-        // HTTP handler instead of requests would miss the requests that were refused before the
-        // handler.
+        // The app's total is its client requests plus its background runs. Runs of the HTTP handler
+        // are not used for this, because a refused request never reaches the handler.
         let belongs_to_app =
             |series: &Series| kind_of_request(series) == Some("App") || is_background_run(series);
         let app = node

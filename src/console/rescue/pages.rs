@@ -13,7 +13,7 @@ use crate::logs::{LOGS_PATH, LogRow};
 use crate::page::{HandlerResult, RequestContext};
 use crate::rescue::{DISK_PATH, OVERVIEW_PATH, RescueFrame};
 use crate::{crashes, logs, page};
-use ringfort_base::limits::LOG_ROWS_MAX;
+use ringfort_base::limits::CONSOLE_LOG_ROWS_MAX;
 use ringfort_diagnostics::bundle::BundleOptions;
 use ringfort_diagnostics::log_search::LogPage;
 use ringfort_diagnostics::rescue::Rescue;
@@ -150,11 +150,12 @@ pub async fn logs(
         unresponsive_nodes: Vec::new(),
         damaged_lines: 0,
     };
-    let (log_page, search_error) = match search_log(&rescue, &query, Some(LOG_ROWS_MAX)).await {
-        Ok(log_page) => (log_page, String::new()),
-        // Show the error on the page, so that the user can correct the filters.
-        Err(problem) => (empty_page, problem.detail),
-    };
+    let (log_page, search_error) =
+        match search_log(&rescue, &query, Some(CONSOLE_LOG_ROWS_MAX)).await {
+            Ok(log_page) => (log_page, String::new()),
+            // Show the error on the page, so that the user can correct the filters.
+            Err(problem) => (empty_page, problem.detail),
+        };
 
     let query_string = filter_form.query();
     let url_before_cursor =

@@ -53,6 +53,7 @@ impl MachineStyle {
 /// The clickable area of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wedge {
+    /// The partition's id.
     pub id: u8,
     /// The tooltip, with the partition's owners and health.
     pub title: String,

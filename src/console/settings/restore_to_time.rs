@@ -33,10 +33,11 @@ const TIMELINE_MARGIN_MS: u64 = 2000;
 #[template(path = "settings/restore_to_time.html")]
 struct RestoreToTimePage {
     page: Page,
+    /// The periods of time to which the cluster can be restored.
     spans: Vec<RestorableSpan>,
     form: Form,
     plan: Option<RestorePlan>,
-    /// Why the form's time cannot be restored.
+    /// Why the cluster cannot be restored as the form requests.
     refusal: Option<String>,
 }
 

@@ -67,10 +67,11 @@ impl Group {
         histories
             .diverged_peers
             .iter()
-            .filter(|(_, seen)| {
-                seen.generation == generation && seen.seen_at.elapsed() < DIVERGENCE_TTL
+            .filter(|(_, seen_divergence)| {
+                seen_divergence.generation == generation
+                    && seen_divergence.seen_at.elapsed() < DIVERGENCE_TTL
             })
-            .map(|(node, seen)| (*node, seen.divergence))
+            .map(|(node, seen_divergence)| (*node, seen_divergence.divergence))
             .collect()
     }
 
@@ -90,8 +91,8 @@ impl Group {
 }
 
 impl Inner {
-    /// Begins this leader's branch, unless it has done so already. Returns false if the
-    /// `BeginBranch` entry was not committed.
+    /// Logs the `BeginBranch` entry for this node's current term as leader, unless that is already
+    /// done. Returns false if the `BeginBranch` entry was not committed.
     pub(super) async fn begin_branch(&self) -> bool {
         // Branches were introduced in format level 4 (a version of the cluster's data formats). At
         // a lower level there is nothing to log, so report success.
@@ -147,8 +148,8 @@ impl Inner {
 
         // A higher generation means that an operator has chosen the leader's history in a disaster
         // recovery. Accept that leader even if the logs have diverged, because its snapshot will
-        // replace this node's state. The exception is a summary that no longer reaches back far
-        // enough to compare the logs, for which `contains` returns `None`.
+        // replace this node's state. The logs must still be comparable: `contains` returns `None`
+        // if a summary no longer reaches back far enough.
         let local_summary = self.client.log_summary();
         let is_chosen_by_recovery = leader_generation > self.client.generation()
             && leader_summary.contains(&local_summary).is_some();

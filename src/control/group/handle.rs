@@ -110,7 +110,7 @@ impl Inner {
         }
 
         let is_senders_ballot = |ballot: Ballot| ballot.node == from.0;
-        let may_accept = |ballot: Ballot| self.vote_guard().may_accept_entries(ballot.term);
+        let allows_term = |ballot: Ballot| self.vote_guard().may_accept_entries(ballot.term);
         match request {
             Request::Introduce {
                 ballot,
@@ -125,11 +125,11 @@ impl Inner {
 
             // Refuse entries and snapshot chunks if the vote guard does not allow the leader's
             // term. The vote guard restricts a node that may have lost votes or entries.
-            Request::Append { ballot, .. } if is_senders_ballot(ballot) && !may_accept(ballot) => {
+            Request::Append { ballot, .. } if is_senders_ballot(ballot) && !allows_term(ballot) => {
                 self.refuse_leader(|vote| Response::Appended(AppendOutcome::HigherVote(vote)))
             }
             Request::SnapshotChunk { ballot, .. }
-                if is_senders_ballot(ballot) && !may_accept(ballot) =>
+                if is_senders_ballot(ballot) && !allows_term(ballot) =>
             {
                 self.refuse_leader(Response::SnapshotChunk)
             }

@@ -114,13 +114,13 @@ impl Inner {
         let metrics = self.metrics();
         let raft_members = self.members();
 
-        let caught_up_index = metrics
+        let caught_up_index_min = metrics
             .last_log_index
             .unwrap_or_default()
             .saturating_sub(LEARNER_LAG_ENTRIES_MAX);
         let last_matched_by_node = metrics.replication.unwrap_or_default();
         let is_caught_up = |node: &u64| match last_matched_by_node.get(node) {
-            Some(Some(last_matched)) => last_matched.index >= caught_up_index,
+            Some(Some(last_matched)) => last_matched.index >= caught_up_index_min,
             Some(None) | None => false,
         };
 

@@ -230,8 +230,9 @@ impl Inner {
     /// Such a command takes the lock exclusively, so that the resource cannot change between the
     /// leader's check and the commit.
     ///
-    /// Every logged command has therefore met its condition. The repair of a damaged log relies on
-    /// this, because after a lost entry it lacks the exact state to check conditions again.
+    /// Every logged command has therefore met its condition. The repair of a damaged Raft log
+    /// relies on this. Once a log entry is lost, the repair cannot rebuild the exact state, and so
+    /// cannot check the conditions of later commands.
     async fn lock_resource(
         &self,
         command: &Command,
@@ -305,8 +306,9 @@ impl Inner {
             Err(_elapsed) => return unavailable(SLOW_DISK),
         }
 
-        // A leader must commit an entry with a random branch id before it logs its first command.
-        // Nodes use that id to detect diverged logs (see `divergence`).
+        // Before a leader logs its first command, it must commit an entry with a random id, which
+        // begins its branch of the log. Nodes compare these ids to detect diverged logs (see the
+        // module `divergence`).
         if timeout(self.commit_timeout(0), self.begin_branch()).await != Ok(true) {
             return self.unconfirmed_leadership_failure();
         }

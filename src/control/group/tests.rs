@@ -1,6 +1,6 @@
 //! A test harness that runs several Raft nodes in one process. The nodes store their logs in real
 //! journals (write-ahead logs). They communicate over a simulated network, in which a test can cut
-//! links and freeze nodes.
+//! links and disconnect nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -172,8 +172,8 @@ fn recovery_params(generation: u64, lost_nodes: &[u64]) -> Recovery {
     }
 }
 
-/// A large command that sets many CSV columns on bucket `a`. Each round replaces the previous
-/// round's columns, so repeating it grows the log but not the state.
+/// A large command that sets many CSV columns on bucket `a`. Commands with different values of
+/// `round` overwrite each other's columns, so a series of them grows the log but not the state.
 fn set_many_columns(round: u32) -> Command {
     let columns = (0..1500)
         .map(|i| format!("column {round} {i:040}"))
@@ -223,6 +223,7 @@ fn add_session() -> Command {
     }
 }
 
+/// The ballot of `node` after it has won the election for `term`.
 fn leader_ballot(term: u64, node: u64) -> Ballot {
     Ballot {
         term,
@@ -260,7 +261,7 @@ async fn open_single_node(dir: &Path) -> Group {
 
 /// Repairs the damaged Raft files of node 1, assuming that the node stores no user data. Returns a
 /// description of each loss. The damaged files are moved to `quarantine_dir`.
-fn accept_loss(dir: &Path, quarantine_dir: &Path) -> Vec<String> {
+fn repair_with_data_loss(dir: &Path, quarantine_dir: &Path) -> Vec<String> {
     let identity = journal_identity(1);
     recover::repair_accepting_loss(dir, quarantine_dir, NodeId(1), identity, &|| {
         Ok(Default::default())
@@ -457,8 +458,8 @@ impl Cluster {
         }
     }
 
-    /// Simulates a frozen node by dropping all messages to and from it. The node keeps running.
-    fn freeze(&self, node: u64) {
+    /// Drops all messages to and from `node`. The node keeps running.
+    fn drop_all_traffic_of(&self, node: u64) {
         self.net.faults.lock().disconnected_nodes.insert(node);
     }
 

@@ -195,7 +195,7 @@ fn tick_election_timer(group: &Arc<Inner>, members: &Members) {
 
     match action {
         None => {}
-        Some(ElectionAction::Elect) => start_election(group),
+        Some(ElectionAction::StartElection) => start_election(group),
         Some(ElectionAction::SendPreVote { attempt }) => {
             for peer in members.other_voters(group.local_id) {
                 spawn(
@@ -233,7 +233,7 @@ async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
             &voter_sets,
             random_u64(),
         );
-        if action == Some(ElectionAction::Elect) {
+        if action == Some(ElectionAction::StartElection) {
             start_election(&group);
         }
     }
@@ -273,8 +273,9 @@ async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
         .unconfirmed
         .is_none_or(|(_, required_index)| required_index <= applied_end_index)
     {
-        // Replace the unconfirmed contact only now that its entries are applied. If each new
-        // contact replaced it, a node that always lags slightly would never confirm one.
+        // The previous unconfirmed contact, if any, is now confirmed, so the new contact can take
+        // its place. Replacing it any earlier would keep a node that always lags slightly from ever
+        // confirming a contact.
         let previous_contact_at = contact
             .unconfirmed
             .map(|(previous_contact_at, _)| previous_contact_at);

@@ -104,8 +104,9 @@ impl Inner {
         }
     }
 
-    /// Returns the ballot with which this node makes a leader step down if the leader's term is
-    /// below `safe_term`. Returns `None` unless the vote guard is `CatchingUp`.
+    /// Returns a Raft ballot (a term and a node) for the term `safe_term`. This node uses it to
+    /// make any leader of an earlier term step down. Returns `None` unless the vote guard is
+    /// `CatchingUp`.
     ///
     /// `safe_term` is the lowest term in which this node cannot have voted. In any earlier term, it
     /// may have cast a vote that it has since lost with its data.

@@ -101,8 +101,9 @@ impl RaftClient {
 
         let response = self.send(to, request, timeout).await?;
         if response == Response::NeedsIntroduction {
-            // Send the log summary now. Either the peer has restarted and forgotten it, or it was
-            // never sent because this node did not know that the peer supports format level 4.
+            // The peer lacks the log summary, so send it now. Either the peer has restarted and
+            // lost it, or this node skipped it above, not yet knowing that the peer supports log
+            // verification.
             *self.peer(to).log_verified_ballot.lock().await = None;
             self.ensure_log_verified(to, ballot).await?;
         }
@@ -176,7 +177,7 @@ impl RaftClient {
         }
 
         // Record the match index before openraft sees the response, because
-        // `MatchIndexes::check_commit` needs it when openraft commits.
+        // `ReplicationProgress::check_commit` needs it when openraft commits.
         let last_matched = match response {
             Response::Appended(AppendOutcome::All) => last_entry,
             Response::Appended(AppendOutcome::UpTo(last_matched)) => last_matched,

@@ -47,6 +47,7 @@ pub struct LogCache {
     last_in_snapshot: Option<EntryId>,
     /// The last purged entry.
     pub last_purged: Option<EntryId>,
+    /// This node's Raft vote: a term, and the node that it voted for in that term.
     pub ballot: Option<Ballot>,
     /// The last entry known to be committed.
     pub last_committed: Option<EntryId>,
@@ -193,7 +194,8 @@ impl LogCache {
     /// record.
     pub fn record_group(&mut self, last_sequence: Sequence, group_end: Position) {
         if let Some(start) = self.next_group_start.replace(group_end) {
-            // Check the order, because these positions decide which segments are removed.
+            // Assert that groups arrive in order, because `written_groups` decides which journal
+            // segments are removed.
             assert!(
                 start.group_number < group_end.group_number,
                 "groups end in their order"

@@ -36,6 +36,7 @@ pub enum RaftRecord {
 pub struct PurgeCheckpoint {
     /// The last purged entry.
     pub last_purged: EntryId,
+    /// This node's vote at the time of the purge.
     pub ballot: Option<Ballot>,
     /// The last entry known to be committed.
     pub last_committed: Option<EntryId>,

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::Log;
 use crate::machine::StateMachine;
-use crate::match_index::MatchIndexes;
+use crate::match_index::ReplicationProgress;
 use crate::snapshot;
 use crate::snapshot::SnapshotWriter;
 use crate::types::RaftTypes;
@@ -26,7 +26,7 @@ impl StoreBuilder<RaftTypes, Log, StateMachine, TempDir> for TempStoreBuilder {
             generation: 0,
             journal_id: 9,
         };
-        let match_indexes = Arc::new(MatchIndexes::new(0));
+        let match_indexes = Arc::new(ReplicationProgress::new(0));
         let on_fatal_error = Box::new(|error: &_| panic!("{error}"));
         let (log, _) = Log::open(
             dir.path(),

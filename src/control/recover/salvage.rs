@@ -71,8 +71,9 @@ pub fn repair_member_if_damaged(
     Ok(Some((corruption, quarantine_dir)))
 }
 
-/// Returns the losses of a finished repair, as the text of its audit entry (the last one in
-/// `state`). Returns an empty list for a node with peers, because its repair loses nothing.
+/// Returns the losses that an earlier repair recorded in the last audit entry of `state`. The list
+/// has one element, the entry's text. For a node with peers it is empty, because the repair of
+/// such a node loses nothing.
 pub(super) fn recorded_losses(state: &State) -> Vec<String> {
     match state.audit.entries().next_back() {
         Some(entry) if members_except(state, None).len() <= 1 => vec![entry.description.clone()],
@@ -296,10 +297,10 @@ impl DamagedDirectory {
         quarantine_dir: &Path,
         read_evidence: &EvidenceReader<'_>,
     ) -> Result<Vec<String>, JournalError> {
-        // Read the version of the partition layout that this node last adopted. It reveals earlier
-        // recoveries that the salvaged state lacks, so it matters only if the backup copy is
-        // missing. If `journal/marks` is damaged, use 0; `ringfort doctor` reports that damage
-        // separately.
+        // Read the version of the partition layout that this node last adopted. If the backup copy
+        // is missing, this version reveals earlier recoveries that the salvaged state lacks.
+        //
+        // If `journal/marks` is damaged, use 0. `ringfort doctor` reports that damage separately.
         let adopted_layout_version = MarksFile::open(&self.journal_dir())
             .map_or(0, |marks| marks.read(|marks| marks.adopted_layout_version));
         let mut repair = SingleNodeRepair {

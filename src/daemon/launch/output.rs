@@ -18,7 +18,7 @@ use ringfort_diagnostics::crashes::whole_program;
 use ringfort_diagnostics::logs;
 
 const TAIL_LINES_MAX: usize = 50;
-/// A longer line is split into several lines.
+/// The maximum length of a buffered line. A longer line is split into several.
 const LINE_BYTES_MAX: u64 = 4096;
 /// How long to wait for the rest of the output. A child of the supervisor may keep the pipe open.
 const EOF_TIMEOUT: Duration = Duration::from_millis(500);
@@ -47,8 +47,8 @@ impl StderrTail {
         tail
     }
 
-    /// Continues to read the pipe after the previous launcher has replaced itself with this program
-    /// through `exec`. `descriptor` is the read end that it left open.
+    /// Takes over the pipe after the launcher has replaced its own program through `exec`.
+    /// `descriptor` is the read end, which the previous launcher left open.
     pub fn adopt(descriptor: Option<i32>) -> io::Result<Self> {
         match descriptor.and_then(memory::inherited_pipe) {
             // The inherited descriptor lacks close-on-exec. `try_clone` sets that flag on the copy,

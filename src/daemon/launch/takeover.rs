@@ -94,12 +94,12 @@ pub fn exec_newer_release(arguments: &[OsString]) {
         return;
     }
 
-    let run_args = NodeArguments {
+    let node_arguments = NodeArguments {
         data: option_value(arguments, "--data"),
         config: option_value(arguments, "--config"),
         ..NodeArguments::default()
     };
-    let data_dir = run_args.lenient_data_dir();
+    let data_dir = node_arguments.lenient_data_dir();
     let owns_slots_dir = data_dir
         .join("slots")
         .metadata()

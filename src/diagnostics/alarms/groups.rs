@@ -44,8 +44,8 @@ pub(super) fn describe_groups(groups: &[RefusalView], state: &State) -> String {
         .join(" ")
 }
 
-/// Describes `count` refusals that have the same `cause`. The start time and the last request are
-/// taken from `group`.
+/// Describes `refusal_count` refusals that have the same `cause`. The start time and the last
+/// request are taken from `group`.
 fn describe_refusals(cause: &str, refusal_count: u64, group: &RefusalView) -> String {
     let RefusalView {
         first: first_refused_at,
@@ -71,7 +71,8 @@ fn describe_refusals(cause: &str, refusal_count: u64, group: &RefusalView) -> St
     )
 }
 
-/// Adds the callers, buckets and start times of the groups to the finding.
+/// Adds the groups' callers, buckets and start times to `finding`, the problem report that raises
+/// the alarm.
 ///
 /// A caller may be a fleet: a set of client devices with common rights and limits. The first fleet
 /// whose rights or limits may have caused the refusals is recorded as `limiting_fleet`.

@@ -73,7 +73,10 @@ pub(super) fn down_findings(
         return findings;
     }
 
-    if peer.reason == StatusReason::NoAnswer && exit_reason.is_none() && has_recent_messages {
+    if peer.reason == StatusReason::SuspicionTimedOut
+        && exit_reason.is_none()
+        && has_recent_messages
+    {
         let cause = format!(
             "Machine `{name}` does not answer the other machines, although messages from it still arrive. Nothing \
              is lost.{}",
@@ -92,7 +95,7 @@ pub(super) fn down_findings(
         return findings;
     }
 
-    if peer.reason == StatusReason::NoAnswer && exit_reason.is_none() {
+    if peer.reason == StatusReason::SuspicionTimedOut && exit_reason.is_none() {
         let last_report_text = peer
             .report
             .as_ref()
@@ -178,7 +181,7 @@ fn describe_connect_failure(failure: &ConnectionFailure) -> String {
         ConnectionFailureKind::LocalConnectionLimit => {
             "This machine opens no further connections: its local ports are used up, or it has lost its address"
         }
-        ConnectionFailureKind::NoSuchName => "DNS does not know its name",
+        ConnectionFailureKind::HostNotFound => "DNS does not know its name",
         // Do not quote the peer's error message. Its text, "this key is not known here", wrongly
         // suggests that an unknown machine has taken over the address.
         ConnectionFailureKind::NotAdmitted => {
@@ -225,7 +228,7 @@ fn connect_failure_advice(failure_kind: Option<ConnectionFailureKind>, name: &st
         Some(ConnectionFailureKind::LocalConnectionLimit) => {
             "Look at this machine first: at its addresses, and at who uses its ports.".to_owned()
         }
-        Some(ConnectionFailureKind::NoSuchName) => {
+        Some(ConnectionFailureKind::HostNotFound) => {
             "Look at DNS, or give the machines IP addresses instead of host names.".to_owned()
         }
     }

@@ -38,7 +38,7 @@ impl Alarms {
             .chain(
                 refused_share
                     .as_ref()
-                    .map(|refused_share| describe_share(refused_share, &state)),
+                    .map(|refused_share| describe_refusal_rate(refused_share, &state)),
             )
             .collect();
 
@@ -59,7 +59,7 @@ impl Alarms {
 
 /// Returns a reason for the refusals that is safe to show, if there is one. The message of a client
 /// error may quote a value or a token, so it is used only for a few safe error codes.
-fn refusal_reason(refused_share: &RefusedShare, state: &State) -> Option<String> {
+fn displayable_reason(refused_share: &RefusedShare, state: &State) -> Option<String> {
     match (refused_share.code, refused_share.cause) {
         (_, RefusalCause::Cluster)
         | (
@@ -83,7 +83,8 @@ fn removed_bucket<'m>(refused_share: &'m RefusedShare, state: &State) -> Option<
         .filter(|name| refused_share.code == "no_such_bucket" && state.was_bucket_removed(name))
 }
 
-fn describe_share(refused_share: &RefusedShare, state: &State) -> String {
+/// Describes what percentage of the last minute's requests was refused, and with which error code.
+fn describe_refusal_rate(refused_share: &RefusedShare, state: &State) -> String {
     let RefusedShare {
         request_count,
         refused_count,
@@ -93,7 +94,7 @@ fn describe_share(refused_share: &RefusedShare, state: &State) -> String {
     } = refused_share;
     let count_with_code = code_stats.count;
 
-    let reason_clause = refusal_reason(refused_share, state)
+    let reason_clause = displayable_reason(refused_share, state)
         .map(|reason| format!(" ({reason})"))
         .unwrap_or_default();
 

@@ -237,7 +237,7 @@ impl Worker<FigureSampling> for BlackBox {
             return Wake::Never;
         }
         // Take no sample if a test has disabled the black box through fault injection.
-        if spare::skips_blackbox() {
+        if spare::is_black_box_off() {
             return Wake::Signal;
         }
 

@@ -108,7 +108,7 @@ impl BlackBox {
             for stored_box in encoded_boxes
                 .iter()
                 .take(2 * BLACK_BOXES_MAX)
-                .filter_map(|stored_box| serde_json::from_slice::<StoredBox>(&stored_box.0).ok())
+                .filter_map(|encoded| serde_json::from_slice::<StoredBox>(&encoded.0).ok())
             {
                 if response.node == node {
                     boxes

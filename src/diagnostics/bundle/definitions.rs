@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use ringfort_base::time;
-use ringfort_base::units::short_duration;
+use ringfort_base::units::exact_duration;
 use ringfort_proto::access::scope;
 use ringfort_proto::control::State;
 
@@ -16,7 +16,7 @@ pub fn to_document(state: &State) -> Value {
         let definition = &bucket.definition;
         let schema = state.sections.schemas.get(&bucket.id);
         let replication = format!("n {}, r {}, w {}", definition.n, definition.r, definition.w);
-        let ttl = definition.ttl_ms.map(short_duration);
+        let ttl = definition.ttl_ms.map(exact_duration);
         let strong_fields = schema.map(|schema| &schema.strong_fields);
         buckets.push(json!({ "bucket": name, "kind": definition.kind, "copies": replication, "ttl": ttl, "class": definition.class, "field": strong_fields }));
         for (index_name, definition) in schema.iter().flat_map(|schema| &schema.indexes) {

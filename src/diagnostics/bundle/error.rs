@@ -25,6 +25,7 @@ pub(crate) enum CollectError {
 /// Why the collected documents could not be packed into a bundle.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PackError {
+    /// The bundle's file `path` would contain a secret, which `what` describes.
     #[error("{path} would contain {what}, so no bundle was made; tell your vendor")]
     ContainsSecret { path: String, what: String },
     #[error(transparent)]

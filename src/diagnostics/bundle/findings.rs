@@ -26,8 +26,9 @@ mod network;
 #[cfg(test)]
 mod tests;
 
-/// The maximum number of past events of one kind that the findings list. The lists of destructive
-/// changes and of scheduled document versions may be twice as long.
+/// The maximum number of past events of one kind that the findings list. Two lists may be twice as
+/// long: the changes that can remove data or access, and the document versions that take effect
+/// later.
 const PAST_EVENTS_MAX: usize = 8;
 /// The number of stack frames that are shown, enough to identify the caller.
 const FRAMES_MAX: usize = 3;
@@ -109,7 +110,7 @@ impl Findings {
         let mut current = alarm_findings(documents);
         current.extend(cpu_limit_findings(documents));
         current.extend(full_pool_findings(documents));
-        current.extend(operator_findings(documents));
+        current.extend(operational_state_findings(documents));
 
         let mut trends = causes::correlate(documents, &mut current);
         let mut unalarmed_changes = changes::column_change_findings(documents);
@@ -126,7 +127,7 @@ impl Findings {
         trends.extend(unalarmed_changes);
 
         let mut past_events = crash_findings(documents, &current);
-        past_events.extend(loss_findings(documents));
+        past_events.extend(damage_and_removal_findings(documents));
         sort::by(&mut past_events, |one, other| other.since.cmp(&one.since));
 
         Self {
@@ -204,8 +205,8 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .copied()
         .filter(|alarm| causing_alarm(&alarms, alarm).is_none())
     {
-        // An alarm whose code `has_common_cause` gets a group of its own. Any such alarms that
-        // share a cause were already merged when the alarms were collected.
+        // Do not group an alarm if `Code::has_common_cause` is true for it. Such alarms were
+        // already merged by cause when they were collected from the machines.
         let has_common_cause =
             Code::from_name(&text_at(root, "/code")).is_some_and(Code::has_common_cause);
         let is_same_problem = |other: &&Value| {
@@ -447,9 +448,9 @@ fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
     }]
 }
 
-/// Reports operators' commands that are still in force, such as the drain of a node or a pause of
-/// data transfers. They raise no alarm and are easily forgotten.
-fn operator_findings(documents: &Documents) -> Vec<Finding> {
+/// Reports states that raise no alarm and are easily forgotten: a drained node, a node that is up
+/// but serves no devices, a pause of data transfers, and an uncommitted rebalancing plan.
+fn operational_state_findings(documents: &Documents) -> Vec<Finding> {
     let to_finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
         cause,
         since: entry.map(|entry| text_at(entry, "/at")).unwrap_or_default(),
@@ -696,7 +697,7 @@ fn describe_memory(document: &Value, used_pointer: &str, free_pointer: &str) -> 
 /// Reports three kinds of past events: replicas lost from a disk, files that a machine repaired
 /// locally, and removed machines. The cluster recovers from these by itself, but their cause may
 /// persist.
-fn loss_findings(documents: &Documents) -> Vec<Finding> {
+fn damage_and_removal_findings(documents: &Documents) -> Vec<Finding> {
     let data_losses = timeline_entries(documents, "recovery_begun")
         .take(PAST_EVENTS_MAX)
         .map(|entry| {
@@ -731,7 +732,7 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
         text_at(line, "/target").starts_with("ringfort::node::open")
             && line.pointer("/fields/kept_as").is_some()
     };
-    let repaired_damage = document_items(documents, "log", "/lines")
+    let local_repairs = document_items(documents, "log", "/lines")
         .iter()
         .rev()
         .filter(is_repair_log_line)
@@ -748,7 +749,7 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
         });
 
     data_losses
-        .chain(repaired_damage)
+        .chain(local_repairs)
         .chain(removed_machines)
         .collect()
 }

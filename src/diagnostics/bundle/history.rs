@@ -113,7 +113,7 @@ impl Bundles {
     /// Moves the oldest step from the local file into the audit log, if the audit log is writable
     /// again.
     pub async fn audit_oldest_pending_step(self: &Arc<Self>) {
-        if !self.may_have_unaudited_steps.load(Ordering::Relaxed) {
+        if !self.may_have_pending_audit_entries.load(Ordering::Relaxed) {
             return;
         }
         let Some(step) = self.advance_unaudited_steps(None).await else {
@@ -154,10 +154,10 @@ impl Bundles {
             let _guard = this.history_lock.lock();
             let path = this.disk.dir().join(UNAUDITED_STEPS_FILE);
 
-            // Clear the flag first, so that it stays false if rewriting the file fails. Otherwise
-            // `audited_step`, which is then still in the file, would be written to the audit log
-            // again and again.
-            this.may_have_unaudited_steps
+            // Clear `may_have_pending_audit_entries` first, so that it stays false if rewriting the file
+            // fails. Such a failure leaves `audited_step` in the file, and further retries would
+            // write it to the audit log again and again.
+            this.may_have_pending_audit_entries
                 .store(false, Ordering::Relaxed);
             let mut steps = read_steps(&path).map_err(NodeError::io(task_description))?;
             if let Some(audited_step) = audited_step
@@ -167,7 +167,7 @@ impl Bundles {
                 write_steps(&path, &steps).map_err(NodeError::io(task_description))?;
             }
 
-            this.may_have_unaudited_steps
+            this.may_have_pending_audit_entries
                 .store(!steps.is_empty(), Ordering::Relaxed);
             Ok(steps.into_iter().next())
         });
@@ -207,7 +207,8 @@ impl Bundles {
         let task_description = "recording who got a bundle";
         let write_task = worker::run_blocking_io(task_description, move || {
             let _guard = this.history_lock.lock();
-            this.may_have_unaudited_steps.store(true, Ordering::Relaxed);
+            this.may_have_pending_audit_entries
+                .store(true, Ordering::Relaxed);
             append_step(&this.disk.dir().join(UNAUDITED_STEPS_FILE), step)
         });
         // A failure is ignored, because the warning above has already logged the step.

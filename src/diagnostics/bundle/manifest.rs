@@ -34,7 +34,7 @@ pub fn build_files(
     now_ms: u64,
 ) -> Result<Vec<(FileView, Vec<u8>)>, PackError> {
     let mut files = Vec::new();
-    let mut gaps = Vec::new();
+    let mut report_gap_notes = Vec::new();
     for (name, collection_info) in collection_infos {
         let CollectionInfo {
             source,
@@ -49,9 +49,9 @@ pub fn build_files(
         let document = documents.get(name);
         let bytes = document.map(serde_json::to_vec_pretty).transpose()?;
 
-        // `gaps` is for the HTML report, and gets only failures and truncations. The report lists
-        // unresponsive machines separately.
-        gaps.extend(
+        // The HTML report lists unresponsive machines separately, so its notes cover only failures
+        // and truncations.
+        report_gap_notes.extend(
             failure
                 .clone()
                 .or_else(|| describe_truncation(document?))
@@ -81,14 +81,14 @@ pub fn build_files(
     }
 
     let started_at = time::mono();
-    let report_gaps = join_reasons(&gaps);
-    let report_html = report::render(documents, gaps, machine_name, now_ms)?;
+    let report_gaps_text = join_reasons(&report_gap_notes);
+    let report_html = report::render(documents, report_gap_notes, machine_name, now_ms)?;
     files.push(file_entry(
         "report.html".to_owned(),
         report_html.into(),
         "data/*.json",
         time::millis(started_at.elapsed()),
-        report_gaps,
+        report_gaps_text,
     ));
     Ok(files)
 }
@@ -129,10 +129,10 @@ fn describe_gaps(document: &Value) -> Option<String> {
     let notes_from_unanswered_map = notes_from_unanswered_map
         .map(|(node, reason)| format!("machine {node}: {}", text_at(reason, "")));
 
-    let notes_from_silent_lists = items_at(document, "/silent")
+    let unresponsive_machine_notes = items_at(document, "/silent")
         .iter()
         .chain(items_at(document, "/unheard"));
-    let notes_from_silent_lists = notes_from_silent_lists.map(|machine| {
+    let unresponsive_machine_notes = unresponsive_machine_notes.map(|machine| {
         format!(
             "machine {}: {}",
             text_at(machine, "/node"),
@@ -159,7 +159,7 @@ fn describe_gaps(document: &Value) -> Option<String> {
         &describe_truncation(document)
             .into_iter()
             .chain(notes_from_unanswered_map)
-            .chain(notes_from_silent_lists)
+            .chain(unresponsive_machine_notes)
             .chain(down_machine_notes)
             .chain(departure_notes)
             .collect::<Vec<_>>(),

@@ -97,8 +97,8 @@ impl NameRedactor {
             collect_names(document, &mut known_names);
         }
 
-        // Log lines may name buckets, tokens and users that have since been removed, often without
-        // any of the `NAME_PREFIXES`. Take those names from the audit log.
+        // Collect the names in the audit log too. Log lines may name buckets, tokens and users that
+        // have since been removed, often without any of the `NAME_PREFIXES`.
         for entry in [AuditChain::All, AuditChain::Sessions]
             .into_iter()
             .flat_map(|chain| state.audit_chain(chain).entries())
@@ -120,9 +120,8 @@ impl NameRedactor {
             known_names.extend(hosts_of_urls(&entry.description));
         }
 
-        // Error messages contain the host names of the external servers that the customer's app
-        // calls. The audit entries with those URLs may have expired, so also read them from the
-        // state.
+        // Add the hosts of the external servers that the customer's app calls, because they appear
+        // in error messages. The audit entries that name them may have expired.
         known_names.extend(
             state
                 .sections
@@ -323,13 +322,13 @@ impl Pseudonyms {
         }
 
         redacted.push_str(text.get(copied_len..).unwrap_or_default());
-        let redacted = self.redact_quoted_names(redacted);
+        let redacted = self.redact_names_after_prefixes(redacted);
         self.redact_addresses(&redacted)
     }
 
     /// Hides each name in backticks that follows one of [`NAME_PREFIXES`], even if the name is not
     /// in `known_names`.
-    fn redact_quoted_names(&mut self, mut text: String) -> String {
+    fn redact_names_after_prefixes(&mut self, mut text: String) -> String {
         for prefix in NAME_PREFIXES {
             let mut search_from = 0;
             while let Some(name_start) = text

@@ -236,12 +236,12 @@ fn describe_missing_data(documents: &Documents) -> Vec<String> {
         .iter()
         .map(|machine| {
             let log_copy_end = Some(text_at(machine, "/box_until")).filter(|time| !time.is_empty());
-            let log_extent = log_copy_end.map_or_else(
+            let log_status_text = log_copy_end.map_or_else(
                 || "is missing".to_owned(),
                 |log_copy_end| format!("ends at {log_copy_end}, as other machines keep it"),
             );
             format!(
-                "the log of {} {log_extent}: {}",
+                "the log of {} {log_status_text}: {}",
                 text_at(machine, "/name"),
                 text_at(machine, "/reason")
             )

@@ -170,9 +170,9 @@ impl ExitDetails<'_> {
             None => "none of ours: something in it called exit",
         };
 
-        // If a file size limit explains the I/O error, do not quote the last logged error, which
-        // may be stale. The limit also applies to the crash buffer, so the buffer may lack the
-        // newest lines.
+        // If a file size limit explains the I/O error, report the limit instead of the last logged
+        // error. That error may be stale: the limit also applies to the crash buffer, so the buffer
+        // may lack the newest lines.
         if let Some(limit_note) = file_size::explain_failed_writes(self.file_size_limit)
             && code == i32::from(Exit::Io.code())
         {

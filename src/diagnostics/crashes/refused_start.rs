@@ -32,8 +32,9 @@ pub async fn report_refused_start(data_path: &Path, exit: Exit, message: &str) {
     }
 }
 
-/// Like [`report_refused_start`], but takes a finished report. Use it if the worker process ended
-/// before locking the data directory, and will not be restarted.
+/// Like [`report_refused_start`], but takes a finished report. Use it if the worker process (the
+/// supervised child that runs the node) ended before locking the data directory, and will not be
+/// restarted.
 pub async fn deliver_report(data_path: &Path, report: Report) {
     // Node id 0 means that the node's identity is unknown.
     if report.node.0 == 0 || !may_report(data_path) {
@@ -103,13 +104,13 @@ fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
     let peer_list_metadata = crash_sender::peer_list_metadata(data_path).ok()?;
     let last_run_ms = u64::try_from(peer_list_metadata.mtime()).unwrap_or(0) * 1000;
     // Ignore a modification time in the future, which comes from a wrong clock.
-    let latest_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
-    let last_run_ms = if last_run_ms > latest_ms {
+    let window_end_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
+    let last_run_ms = if last_run_ms > window_end_ms {
         0
     } else {
         last_run_ms
     };
-    let earliest_ms = report
+    let window_start_ms = report
         .at_ms
         .saturating_sub(time::millis(REFUSAL_REPORT_INTERVAL))
         .max(last_run_ms);
@@ -117,7 +118,7 @@ fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
     let is_same_refusal = |other: &Report| {
         other.node == report.node
             && other.fingerprint == report.fingerprint
-            && (earliest_ms..=latest_ms).contains(&other.at_ms)
+            && (window_start_ms..=window_end_ms).contains(&other.at_ms)
     };
     let earlier_report = crash_dir
         .find(&is_same_refusal, None)

@@ -48,7 +48,7 @@ impl CrashReports {
     pub(super) async fn save_repeat_counts(&self, interval: Duration) {
         let mut reports_to_save = Vec::new();
         self.tracked_repeats.lock().retain(|id, tracked| {
-            let is_final = tracked.counter.is_final();
+            let is_final = tracked.counter.is_last_clone();
             let repeat_count = tracked.counter.count();
             let has_changed =
                 repeat_count > tracked.saved_count || tracked.unsaved_report.is_some();

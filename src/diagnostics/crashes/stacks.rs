@@ -99,8 +99,8 @@ struct Registers {
 struct SnapshotHeader {
     thread_id: i32,
     signal: i32,
-    /// Whether another process sent the signal. The kernel may then have delivered it to any
-    /// thread.
+    /// Whether another process sent the signal. If so, the kernel may have delivered it to an
+    /// arbitrary thread.
     is_external: bool,
     registers: Registers,
 }

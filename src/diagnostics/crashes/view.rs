@@ -97,8 +97,8 @@ impl CrashReports {
         };
 
         let local_reports = self.local_reports_since(since_ms);
-        // Each report is stored on its own node and on `CRASH_REPORT_COPIES` peers. Query the other
-        // nodes only if the cluster has more nodes than that.
+        // Each report is stored on the node that crashed and on `CRASH_REPORT_COPIES` peers. In a
+        // cluster no larger than that, this node has every report and need not query the others.
         let reports = if self.control.node_names().len() > CRASH_REPORT_COPIES + 1 {
             self.cluster
                 .query_all(
@@ -148,11 +148,11 @@ impl CrashReports {
         };
 
         let mut crash_views = BTreeMap::<CrashId, CrashView>::new();
-        let mut unresponsive_nodes = Vec::new();
+        let mut incomplete_nodes = Vec::new();
         for response in self.cluster.diagnose_all(&request, local_response).await {
             let node = response.node;
-            let mut mark_unresponsive = |reason: &str| {
-                unresponsive_nodes.push(SilentNode {
+            let mut record_incomplete_node = |reason: &str| {
+                incomplete_nodes.push(SilentNode {
                     node,
                     reason: reason.to_owned(),
                 });
@@ -164,22 +164,22 @@ impl CrashReports {
                     is_truncated,
                 }) => {
                     if is_truncated {
-                        mark_unresponsive(
+                        record_incomplete_node(
                             "it has too many reports to look through in time: older ones are missing",
                         );
                     }
                     reports
                 }
                 Ok(DiagnosisResponse::Refused(_)) => {
-                    mark_unresponsive("too many look at once there");
+                    record_incomplete_node("too many look at once there");
                     continue;
                 }
                 Ok(_) => {
-                    mark_unresponsive("its answer is not understood");
+                    record_incomplete_node("its answer is not understood");
                     continue;
                 }
                 Err(reason) => {
-                    mark_unresponsive(reason);
+                    record_incomplete_node(reason);
                     continue;
                 }
             };
@@ -216,7 +216,7 @@ impl CrashReports {
                 .rev()
                 .take(LISTED_REPORTS_MAX)
                 .collect(),
-            unheard: unresponsive_nodes,
+            unheard: incomplete_nodes,
             damaged: damaged_files,
         }
     }

@@ -197,6 +197,7 @@ impl PendingRepairReport {
         Ok(Self { path, report })
     }
 
+    /// Whether the data directory holds the report of a repair that has not finished.
     pub fn is_unfinished(data_path: &Path) -> bool {
         data_path.join(UNFINISHED_REPORT_FILE).exists()
     }

@@ -43,7 +43,7 @@ pub fn to_offline_error(error: impl std::fmt::Display) -> OfflineError {
 /// The progress of an examination (one run of all checks).
 #[derive(Debug)]
 pub enum ExaminationProgress<'a> {
-    /// A check has started. The value names the checked part of the data directory.
+    /// The check of one part of the data directory, such as `journal` or `index`, has started.
     PartStarted(&'static str),
     /// A batch of journal records or a stored object was read.
     ItemRead,
@@ -207,7 +207,9 @@ impl Examiner<'_, '_> {
 
         let has_read_objects = !matches!(scan_result, Ok(ExamineOutcome::DamagedTables(_)));
         match scan_result {
-            Ok(ExamineOutcome::DamagedTables(tables)) => self.add_check(check_tables(&tables)),
+            Ok(ExamineOutcome::DamagedTables(tables)) => {
+                self.add_check(damaged_tables_check(&tables))
+            }
             Ok(intact_outcome @ ExamineOutcome::Intact { .. }) => {
                 match last_batch_number.map(|last_batch_number| {
                     repair::compare_positions(
@@ -319,7 +321,8 @@ fn check_journal(
     }
 }
 
-fn check_tables(tables: &[DamagedTable]) -> Check {
+/// Builds the check result that reports damaged or missing table files of the index.
+fn damaged_tables_check(tables: &[DamagedTable]) -> Check {
     let table_paths: Vec<_> = tables
         .iter()
         .map(|table| table.path.display().to_string())

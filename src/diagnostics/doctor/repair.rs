@@ -59,12 +59,13 @@ pub async fn accept_loss<T>(
 
     // `repair_store` may be interrupted after it has dropped data, so prepare for the loss first. A
     // cluster member records that it needs a refill.
-    let is_member = !state.layout.co_owners_of(identity.node).is_empty();
+    let is_cluster_member = !state.layout.co_owners_of(identity.node).is_empty();
     let has_lost_data = examination.checks.iter().any(indicates_data_loss);
-    let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
-    // The latest fencing tokens may be among the lost data. Only a standalone node can invalidate
-    // them now. A member needs a Raft majority for that, so its refill does it later if necessary.
-    if !is_member && has_lost_data {
+    let needs_refill = is_cluster_member && request_refill(&dir, has_lost_data)?;
+    // The lost data may include the latest fencing tokens, so the tokens must be invalidated. That
+    // needs a Raft majority, which only a standalone node has while offline. A cluster member
+    // invalidates them later, during its refill, if necessary.
+    if !is_cluster_member && has_lost_data {
         invalidate_fencing_tokens(&dir, identity.node)
             .await
             .map_err(|reason| to_offline_error(format!("ending the fences: {reason}")))?;
@@ -97,7 +98,7 @@ pub async fn accept_loss<T>(
         pending_report.add_note(
             "before it serves again, this node recovers what the other machines have".to_owned(),
         );
-    } else if !is_member
+    } else if !is_cluster_member
         && let Err(reason) =
             record_in_audit_log(&dir, identity.node, pending_report.loss_count()).await
     {
@@ -273,8 +274,8 @@ async fn open_raft_group(dir: &DataDir, node: NodeId) -> Result<Group, RaftGroup
     Ok(open_result?.0)
 }
 
-/// Invalidates the fencing tokens of all register buckets, which hold locks. Without this, a lock
-/// whose latest token is dropped by the repair could issue that token again to another holder.
+/// Invalidates the fencing tokens of all register buckets, which hold locks. Otherwise, if the
+/// repair drops a lock's latest token, the same token could be issued again to another holder.
 async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), RaftGroupError> {
     let group = open_raft_group(dir, node).await?;
     let state = group.state();

@@ -35,7 +35,8 @@ use ringfort_runtime::outcomes::OutcomeCounters;
 use ringfort_runtime::subsystem::Subsystems;
 use ringfort_runtime::worker::{Wake, Worker};
 
-/// The number of steps between two saves. A crash may lose these five minutes.
+/// The history is saved to disk after this many steps (five minutes). A crash loses the unsaved
+/// steps.
 const SAVE_EVERY_STEPS: u64 = 30;
 
 /// The number of steps in one half-hour period. The slowest requests and the busiest keys

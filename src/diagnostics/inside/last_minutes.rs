@@ -237,7 +237,7 @@ impl LastMinutes {
 
         let (boxes, figures, log, timeline, crashes) = tokio::join!(
             self.black_box.boxes_of(node),
-            self.last_figures(node),
+            self.last_samples(node),
             self.log_search.search_page(&log_query),
             self.timeline.view(&timeline_filter),
             self.crash_reports.collect_all(),
@@ -278,7 +278,7 @@ impl LastMinutes {
     }
 
     /// The node's last metric samples, merged from all copies of its black box.
-    async fn last_figures(&self, node: NodeId) -> Vec<LookView> {
+    async fn last_samples(&self, node: NodeId) -> Vec<LookView> {
         let lines_max = u32::try_from(SAMPLES_MAX).unwrap_or(u32::MAX);
         let request = DiagnosisRequest::LogTail {
             source_node: Some(node),
@@ -314,7 +314,7 @@ impl LastMinutes {
 
     /// Returns the cached records of `node` without waiting, so that a live console page never
     /// blocks. Refreshes stale records in the background.
-    pub fn recent_records(self: &Arc<Self>, node: NodeId) -> Arc<BlackBoxRecords> {
+    pub fn cached_records(self: &Arc<Self>, node: NodeId) -> Arc<BlackBoxRecords> {
         let state = self.control.state();
         let mut cache = self.cache.lock();
         cache.retain(|node, _| state.members.contains_key(node));

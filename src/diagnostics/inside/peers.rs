@@ -60,11 +60,11 @@ impl Introspection {
     /// Describes each peer. This may read `/proc`, so call it on a blocking thread.
     pub(super) fn peer_views(&self) -> Vec<PeerView> {
         let link_monitor = &self.membership.link_monitor;
-        let connecting_ips = LazyCell::new(half_open::remote_addresses);
+        let half_open_ips = LazyCell::new(half_open::remote_addresses);
         let is_connecting_to_us = |address: &String| {
             address
                 .parse::<SocketAddr>()
-                .is_ok_and(|socket_address| connecting_ips.contains(&socket_address.ip()))
+                .is_ok_and(|socket_address| half_open_ips.contains(&socket_address.ip()))
         };
 
         let other_members = self
@@ -92,7 +92,7 @@ impl Introspection {
                         | ConnectionFailureKind::Untrusted
                         | ConnectionFailureKind::NotAdmitted
                         | ConnectionFailureKind::LocalConnectionLimit
-                        | ConnectionFailureKind::NoSuchName
+                        | ConnectionFailureKind::HostNotFound
                         | ConnectionFailureKind::Other => Connect::Other,
                     });
             let round_trip = match connect_failure {

@@ -21,7 +21,7 @@ const WRITE_TIMEOUT_MS: i64 = 20;
 #[derive(Debug)]
 pub(super) struct StderrWriter {
     destination: Destination,
-    /// The number of lines dropped since the last one that was shown.
+    /// The number of lines dropped since the last successful write.
     dropped_count: u64,
     /// Whether the last line was written only in part.
     is_mid_line: bool,

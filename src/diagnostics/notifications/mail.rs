@@ -212,7 +212,7 @@ impl Mailer {
             let compose_options = options.clone();
             let bundle = Arc::clone(&bundle);
             let compose_part = move || {
-                Ok(bundle_mail_part(
+                Ok(compose_bundle_part(
                     &compose_options,
                     &bundle,
                     part_bytes,
@@ -389,11 +389,13 @@ impl Mailer {
             .fetch_alarm_details(alarms)
             .await
             .into_iter()
-            .partition(|it| mailed_keys.contains(&it.key()));
+            .partition(|alarm| mailed_keys.contains(&alarm.key()));
         mailed_keys.extend(
             new_alarms
                 .extract_if(.., |alarm| {
-                    mailed_alarms.iter().any(|it| it.has_same_cause_as(alarm))
+                    mailed_alarms
+                        .iter()
+                        .any(|mailed| mailed.has_same_cause_as(alarm))
                 })
                 .map(|alarm| alarm.key()),
         );
@@ -491,7 +493,7 @@ impl Mailer {
             return Ok(());
         }
 
-        let alarms = self.alarms.list_with_causes().await;
+        let alarms = self.alarms.list_with_details().await;
         let node_names = self.control.node_names();
         let reachable_names = self
             .cluster
@@ -549,7 +551,7 @@ fn part_bytes_for(size_limit: Option<usize>, text_bytes: usize) -> usize {
 }
 
 /// Builds the mail for one part of a bundle. `part_number` counts from 1.
-fn bundle_mail_part(
+fn compose_bundle_part(
     options: &MailOptions,
     bundle: &Bundle,
     part_bytes: usize,

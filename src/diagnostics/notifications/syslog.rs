@@ -61,6 +61,7 @@ const CURSOR_FILE: &str = "identity/syslog";
 /// access changes. It is not sent, because it only repeats entries of `all`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Cursor {
+    /// The last sent entry of the main chain, which is named `all`.
     all: Anchor,
     sessions: Anchor,
 }
@@ -96,7 +97,7 @@ pub struct Syslog {
     pending_alarms: Mutex<Vec<String>>,
     /// The error of the last batch, if it failed.
     failure: Mutex<Option<String>>,
-    sent_entry_count: AtomicU64,
+    confirmed_entry_count: AtomicU64,
 }
 
 /// Returns the sequence number after which sending continues. Returns 0, to resend everything, if a
@@ -139,7 +140,7 @@ impl Syslog {
             cursor_file: runtime.disk.dir().join(CURSOR_FILE),
             pending_alarms: Mutex::default(),
             failure: Mutex::default(),
-            sent_entry_count: AtomicU64::new(0),
+            confirmed_entry_count: AtomicU64::new(0),
         }
     }
 
@@ -208,7 +209,7 @@ impl Syslog {
         // After a failure, sending restarts from the oldest of these cursors.
         let mut recent_batches = VecDeque::<(Instant, Cursor)>::new();
         loop {
-            self.sent_entry_count
+            self.confirmed_entry_count
                 .store(cursor.entry_count(), Ordering::Relaxed);
             let mut is_last_batch = self.is_server_replaced(server);
             let result = self
@@ -259,7 +260,8 @@ impl Syslog {
     }
 
     /// Sends one batch of pending messages, including any that appear while the connection is open.
-    /// Returns the cursor up to which the server has confirmed the entries.
+    /// Returns the cursor up to which the server has confirmed the entries. Sets `is_last_batch` if
+    /// the syslog settings change in the meantime.
     async fn send_batch(
         &self,
         server: &SyslogServer,
@@ -454,7 +456,7 @@ impl Subsystem for Syslog {
         let unsent_entry_count = if self.configuration.current().syslog.is_some() {
             Cursor::at_heads(&self.control.state())
                 .entry_count()
-                .saturating_sub(self.sent_entry_count.load(Ordering::Relaxed))
+                .saturating_sub(self.confirmed_entry_count.load(Ordering::Relaxed))
         } else {
             0
         };

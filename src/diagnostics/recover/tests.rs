@@ -62,15 +62,18 @@ fn unresponsive() -> PeerResponse {
 
 #[test]
 fn unresponsive_voters_count_as_lost() {
-    let three_voters = survivor_with_voters(&[1, 2, 3]);
+    let survivor_of_three = survivor_with_voters(&[1, 2, 3]);
     assert_eq!(
-        lost_voters(&three_voters, &[(2, unresponsive()), (3, unresponsive())]),
+        lost_voters(
+            &survivor_of_three,
+            &[(2, unresponsive()), (3, unresponsive())]
+        ),
         Ok(vec![2, 3])
     );
     // A learner never counts as lost, whether it responds or not, because it has no vote.
     assert_eq!(
         lost_voters(
-            &three_voters,
+            &survivor_of_three,
             &[
                 (2, unresponsive()),
                 (3, unresponsive()),
@@ -81,7 +84,7 @@ fn unresponsive_voters_count_as_lost() {
     );
     assert_eq!(
         lost_voters(
-            &three_voters,
+            &survivor_of_three,
             &[
                 (2, unresponsive()),
                 (3, unresponsive()),
@@ -90,7 +93,7 @@ fn unresponsive_voters_count_as_lost() {
         ),
         Ok(vec![2, 3])
     );
-    let five_voters = survivor_with_voters(&[1, 2, 3, 4, 5]);
+    let survivor_of_five = survivor_with_voters(&[1, 2, 3, 4, 5]);
     let only_node_2_is_up = [
         (2, PeerResponse::Up(entry_id(5))),
         (3, unresponsive()),
@@ -98,7 +101,7 @@ fn unresponsive_voters_count_as_lost() {
         (5, unresponsive()),
     ];
     assert_eq!(
-        lost_voters(&five_voters, &only_node_2_is_up),
+        lost_voters(&survivor_of_five, &only_node_2_is_up),
         Ok(vec![3, 4, 5])
     );
     // The survivor itself need not be a voter.
@@ -117,11 +120,11 @@ fn unresponsive_voters_count_as_lost() {
 
 #[test]
 fn recovery_is_refused_if_a_peer_is_ahead_or_a_majority_is_up() {
-    let three_voters = survivor_with_voters(&[1, 2, 3]);
+    let survivor_of_three = survivor_with_voters(&[1, 2, 3]);
     for node in [2, 9] {
         assert_eq!(
             lost_voters(
-                &three_voters,
+                &survivor_of_three,
                 &[(node, PeerResponse::Up(entry_id(6))), (3, unresponsive())]
             ),
             Err(Refusal::PeerAhead { peer: NodeId(node) })
@@ -129,7 +132,7 @@ fn recovery_is_refused_if_a_peer_is_ahead_or_a_majority_is_up() {
     }
     assert_eq!(
         lost_voters(
-            &three_voters,
+            &survivor_of_three,
             &[(2, PeerResponse::Up(entry_id(5))), (3, unresponsive())]
         ),
         Err(Refusal::HasMajority)
@@ -141,14 +144,14 @@ fn recovery_is_refused_if_a_peer_is_ahead_or_a_majority_is_up() {
     );
     assert_eq!(
         lost_voters(
-            &three_voters,
+            &survivor_of_three,
             &[(2, PeerResponse::NewerGeneration), (3, unresponsive())]
         ),
         Err(Refusal::LaterGeneration { peer: NodeId(2) })
     );
     assert_eq!(
         lost_voters(
-            &three_voters,
+            &survivor_of_three,
             &[
                 (2, PeerResponse::Removed("gone".to_owned())),
                 (3, unresponsive())
@@ -163,23 +166,32 @@ fn recovery_is_refused_if_a_peer_is_ahead_or_a_majority_is_up() {
 
 #[test]
 fn non_voting_peer_is_neither_part_of_the_majority_nor_lost() {
-    let three_voters = survivor_with_voters(&[1, 2, 3]);
+    let survivor_of_three = survivor_with_voters(&[1, 2, 3]);
     let not_voting = |index| PeerResponse::NotVoting(entry_id(index));
     assert_eq!(
-        lost_voters(&three_voters, &[(2, not_voting(4)), (3, not_voting(4))]),
+        lost_voters(
+            &survivor_of_three,
+            &[(2, not_voting(4)), (3, not_voting(4))]
+        ),
         Ok(vec![])
     );
     assert_eq!(
-        lost_voters(&three_voters, &[(2, not_voting(4)), (3, unresponsive())]),
+        lost_voters(
+            &survivor_of_three,
+            &[(2, not_voting(4)), (3, unresponsive())]
+        ),
         Ok(vec![3])
     );
     assert_eq!(
-        lost_voters(&three_voters, &[(2, not_voting(6)), (3, unresponsive())]),
+        lost_voters(
+            &survivor_of_three,
+            &[(2, not_voting(6)), (3, unresponsive())]
+        ),
         Err(Refusal::PeerAhead { peer: NodeId(2) })
     );
     assert_eq!(
         lost_voters(
-            &three_voters,
+            &survivor_of_three,
             &[(2, not_voting(4)), (3, PeerResponse::Up(entry_id(5)))]
         ),
         Err(Refusal::HasMajority)
@@ -191,7 +203,7 @@ fn non_voting_peer_is_neither_part_of_the_majority_nor_lost() {
     ]
     .into();
     assert_eq!(
-        find_lost_voters(NodeId(1), false, &three_voters, &only_node_2_votes),
+        find_lost_voters(NodeId(1), false, &survivor_of_three, &only_node_2_votes),
         Ok([NodeId(3)].into())
     );
 }

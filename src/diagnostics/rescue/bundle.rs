@@ -77,7 +77,7 @@ impl Rescue {
             ("log", log),
         ];
 
-        let data_dir = self.0.location.data_dir.clone();
+        let data_dir = self.0.node_dir.data_dir.clone();
         let machine_name = self.0.name.clone();
         let age_key = self.0.age_key.clone();
         let pack_job = move || {

@@ -36,8 +36,8 @@ const LOG_LINES_SHOWN: usize = 20;
 /// How many log lines are read to find the [`LOG_LINES_SHOWN`] lines of the overview. It is high
 /// because repetitive lines are skipped, and under load most lines may be repetitive.
 const LOG_LINES_SCANNED: usize = 4096;
-/// The space that a start takes up, for a journal segment and some index files. `free_bytes_needed`
-/// caps it on a small disk, and raises it to `reserve_bytes` if that is higher.
+/// The disk space that the node needs at startup, for a journal segment and some index files.
+/// `free_bytes_needed` adjusts this value for small disks and for `reserve_bytes`.
 const STARTUP_SPACE_BYTES: u64 = 64 * 1024 * 1024;
 /// If the free space on a full disk grows by this much, somebody must have deleted files, so a
 /// restart is worth trying.
@@ -258,7 +258,7 @@ impl StoppedNodeDir {
         };
 
         let reason = "there are too many reports to look through in time: older ones are missing";
-        let incomplete_node = match this_node {
+        let truncation_notice = match this_node {
             Some(node) if search_result.is_truncated => Some(SilentNode {
                 node,
                 reason: reason.to_owned(),
@@ -273,7 +273,7 @@ impl StoppedNodeDir {
             .filter(|crash| query.matches(crash));
         Ok(CrashesView {
             crashes: matching_crashes.map(to_crash_view).collect(),
-            unheard: incomplete_node.into_iter().collect(),
+            unheard: truncation_notice.into_iter().collect(),
             damaged: search_result.damaged_file_names,
         })
     }
@@ -377,9 +377,9 @@ impl StoppedNodeDir {
         }
     }
 
-    /// Returns the last lines of the log, oldest first. Of each kind of repetitive line, such as
-    /// those about refused requests, only the last is included. Otherwise they would crowd out all
-    /// other lines under load.
+    /// Returns the last lines of the log, oldest first. A repetitive line, such as one about a
+    /// refused request, appears only at its last occurrence. Under load, the repetitions would
+    /// otherwise crowd out all other lines.
     fn log_tail(&self, node_name: &str) -> Vec<String> {
         let query = PageQuery {
             lines_max: LOG_LINES_SCANNED,
@@ -392,8 +392,9 @@ impl StoppedNodeDir {
 
         let mut seen_kinds = BTreeSet::new();
         let is_shown = |record: &LogRecord| {
-            // A line's kind is the error code of a refused request (`problem`), or the call site
-            // whose logging was rate-limited (`place`). Lines with neither field are always shown.
+            // Repetitive lines have one of two fields: `problem`, the error code of a refused
+            // request, or `place`, a call site whose logging was rate-limited. That field's value
+            // is the line's kind. Lines with neither field are always shown.
             let kind = record
                 .fields
                 .get("problem")
@@ -420,7 +421,7 @@ impl StoppedNodeDir {
             .join(logs::LOG_DIR)
     }
 
-    pub(super) fn log_page(&self, query: &LogQuery, name: &str) -> Result<LogPage, NodeError> {
+    pub(super) fn log_page(&self, query: &LogQuery, node_name: &str) -> Result<LogPage, NodeError> {
         let request = query.to_lines_request(query.after);
 
         let search_result = log_search::search_log(&logs::reader(self.log_dir()), &request);
@@ -455,7 +456,7 @@ impl StoppedNodeDir {
         let newest_cursor = records.last().map(|record| record.key().to_string());
         let to_line_view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
-            name: name.to_owned(),
+            name: node_name.to_owned(),
             record: text::sanitize_record(record),
         };
         Ok(LogPage {

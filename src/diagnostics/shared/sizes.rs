@@ -55,12 +55,12 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
     let session_audit = &sections.session_audit;
     let audit_entries = [audit, access_audit, session_audit]
         .iter()
-        .map(|chain| chain.entries().count())
+        .map(|audit_log| audit_log.entries().count())
         .sum();
     let audit_bytes = encoded_size(&(audit, access_audit))
-        + size_if_used(&[audit.records(), access_audit.records()])
-        + size_if_used(session_audit)
-        + size_if_used(&session_audit.records());
+        + size_unless_default(&[audit.records(), access_audit.records()])
+        + size_unless_default(session_audit)
+        + size_unless_default(&session_audit.records());
 
     let sizes_outside_sections = [
         (
@@ -104,7 +104,7 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
         (
             "tasks",
             tasks.by_name.len(),
-            size_if_used(tasks) + size_if_used(&tasks.sessions),
+            size_unless_default(tasks) + size_unless_default(&tasks.sessions),
         ),
         // These pieces are stored only in sections, whose bytes are added below.
         ("app", sections.app.versions.len(), 0),
@@ -169,40 +169,42 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
     BTreeMap::from([
         (
             "buckets",
-            size_if_used(schemas) + size_if_used(fence_floors) + size_if_used(timestamp_floors),
+            size_unless_default(schemas)
+                + size_unless_default(fence_floors)
+                + size_unless_default(timestamp_floors),
         ),
-        ("identity", size_if_used(history)),
-        ("tokens", size_if_used(removed_tokens)),
-        ("members", size_if_used(trust)),
+        ("identity", size_unless_default(history)),
+        ("tokens", size_unless_default(removed_tokens)),
+        ("members", size_unless_default(trust)),
         (
             "app",
-            size_if_used(app)
-                + size_if_used(site_app_state)
-                + size_if_used(app_secrets)
-                + size_if_used(app_buckets),
+            size_unless_default(app)
+                + size_unless_default(site_app_state)
+                + size_unless_default(app_secrets)
+                + size_unless_default(app_buckets),
         ),
-        ("users", size_if_used(user_groups)),
-        ("documents", size_if_used(documents)),
-        ("sources", size_if_used(sources)),
+        ("users", size_unless_default(user_groups)),
+        ("documents", size_unless_default(documents)),
+        ("sources", size_unless_default(sources)),
         (
             "sinks",
-            size_if_used(sinks) + size_if_used(sink_authorizations),
+            size_unless_default(sinks) + size_unless_default(sink_authorizations),
         ),
         (
             "fleets",
-            size_if_used(fleets)
-                + size_if_used(fleet_write_limits)
-                + size_if_used(fleet_generations),
+            size_unless_default(fleets)
+                + size_unless_default(fleet_write_limits)
+                + size_unless_default(fleet_generations),
         ),
         (
             "site",
-            size_if_used(site) + size_if_used(&site.buckets_without_ttl),
+            size_unless_default(site) + size_unless_default(&site.buckets_without_ttl),
         ),
     ])
 }
 
 /// The stored size of `part`. It is 0 for the default value, which is not stored.
-fn size_if_used<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
+fn size_unless_default<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
     if *part == T::default() {
         0
     } else {

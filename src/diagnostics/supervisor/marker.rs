@@ -1,7 +1,7 @@
-//! The run marker is a file that exists while a node runs. The supervisor writes it once its child,
-//! the worker, has locked the data directory. It removes the marker after a clean stop, or after
-//! reporting a crash. So a marker that exists at startup means that both processes died together,
-//! as in a power loss.
+//! The run marker is a file that exists while a node runs. A node consists of a supervisor process
+//! and its child, the worker. The supervisor writes the marker once the worker has locked the data
+//! directory, and removes it after a clean stop or after reporting a crash. So a marker that exists
+//! at startup means that both processes died together, as in a power loss.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

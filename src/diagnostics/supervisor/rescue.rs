@@ -118,7 +118,7 @@ impl Supervisor<'_> {
                     // SIGHUP means that the configuration may have changed, so retry the worker.
                     return Ok(if signal == Signal::HUP { RescueExit::Retry } else { RescueExit::Stopped });
                 }
-                _at = tick.tick() => {
+                _tick_time = tick.tick() => {
                     self.reap_crash_senders();
 
                     // A worker cannot start while the data directory is locked. Another process may

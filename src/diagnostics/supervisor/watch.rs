@@ -45,7 +45,7 @@ pub(super) struct UncleanExit {
 
 impl UncleanExit {
     /// Whether this exit is already reported, and `report` has the same cause.
-    pub(super) fn has_same_cause(&self, report: &Report) -> bool {
+    pub(super) fn is_reported_with_same_cause(&self, report: &Report) -> bool {
         self.is_reported && self.fingerprint == report.fingerprint
     }
 
@@ -74,7 +74,7 @@ pub(super) struct WatchedWorker {
     hang_backtrace: Option<Backtrace>,
     started_at: Instant,
     watchdog: Watchdog,
-    check_count: u32,
+    tick_count: u32,
     /// When the worker was sent SIGABRT because it hung.
     aborted_at: Option<Instant>,
     pid: u32,
@@ -116,7 +116,7 @@ impl WatchedWorker {
             hang_backtrace: None,
             started_at: time::mono(),
             watchdog: Watchdog::default(),
-            check_count: 0,
+            tick_count: 0,
             aborted_at: None,
             pid: 0,
             cgroup: None,
@@ -221,13 +221,13 @@ impl WatchedWorker {
             return Some(Signal::ABORT);
         }
 
-        if self.check_count.is_multiple_of(RESOURCE_SAMPLE_TICKS) {
+        if self.tick_count.is_multiple_of(RESOURCE_SAMPLE_TICKS) {
             self.refresh_cgroup();
             self.memory = procfs::memory_usage(pid, self.cgroup.as_ref().map(|(cgroup, _)| cgroup));
             self.open_files = procfs::open_file_count(pid);
             self.address_space_limit = procfs::address_space_limit(pid);
         }
-        self.check_count = self.check_count.wrapping_add(1);
+        self.tick_count = self.tick_count.wrapping_add(1);
 
         let crash_buffer = self
             .crash_buffer
@@ -248,9 +248,9 @@ impl WatchedWorker {
         None
     }
 
-    /// Returns the report about a hung worker on the first call after the worker was aborted. It
-    /// does no disk I/O, and does not wait for the worker's exit, which a hung disk can delay for a
-    /// long time.
+    /// Returns the report about a hung worker, but only once: on the first call after SIGABRT was
+    /// sent. Does no disk I/O, and does not wait for the worker's exit, which a hung disk can delay
+    /// for a long time.
     pub(super) fn hang_report(&mut self) -> Option<Report> {
         if self.aborted_at.is_none() || self.hang_report.is_some() {
             return None;
@@ -361,7 +361,7 @@ impl WatchedWorker {
     ) -> Option<Report> {
         let crash_context = self.crash_context();
 
-        let kernel_lines = procfs::oom_kill_log_lines(self.pid);
+        let oom_log_lines = procfs::oom_kill_log_lines(self.pid);
         let current_cgroup = MemoryCgroup::of_this_process();
         // If the process has just moved to another cgroup, the stored baseline belongs to the old
         // cgroup. Use 0 as the baseline in that case.
@@ -375,7 +375,7 @@ impl WatchedWorker {
             .is_some_and(|current_cgroup| current_cgroup.oom_kills() > oom_kills_before);
         let memory_limit = current_cgroup.as_ref().and_then(MemoryCgroup::limit_bytes);
         let oom_kill_with_limit =
-            (has_new_oom_kills || !kernel_lines.is_empty()).then_some(memory_limit);
+            (has_new_oom_kills || !oom_log_lines.is_empty()).then_some(memory_limit);
 
         let exit_details = self.exit_details(
             Some(status),
@@ -421,7 +421,7 @@ impl WatchedWorker {
             total: space.total_bytes,
         });
         report.exit_status = status.code().or(status.signal().map(|signal| 128 + signal));
-        report.kernel_log = kernel_lines;
+        report.kernel_log = oom_log_lines;
         if has_new_oom_kills && let Some(current_cgroup) = &current_cgroup {
             let path = current_cgroup.path().display();
             let oom_kills_after = current_cgroup.oom_kills();

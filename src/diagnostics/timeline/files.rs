@@ -49,8 +49,8 @@ impl FileChangeRecorder {
         }
     }
 
-    /// Call this before a file is replaced or deleted, and pass the result to [`Self::record`].
-    /// Returns the file's current version, or `None` if there is no change to record.
+    /// Returns the file's current version, or `None` if a change by `caller` is not to be recorded.
+    /// Call this before the file is replaced or deleted, and pass the result to [`Self::record`].
     pub async fn version_before_change(&self, caller: &Caller, file: &FileRef) -> Option<Version> {
         let state = self.control.state();
         let is_read_by_fleet = state.sections.fleets.values().any(|fleet| {

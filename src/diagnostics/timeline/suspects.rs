@@ -14,8 +14,8 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
 pub const SETTING_EFFECT_DELAY_MS: u64 = 3_600_000;
-/// How long before a problem a linked change may have been made, if the problem's start is known
-/// only roughly. Some changes with a delayed effect use `SETTING_EFFECT_DELAY_MS` instead.
+/// The longest time from a change to the start of a problem for the two to be linked, if that start
+/// is known only roughly. Some changes with a delayed effect use `SETTING_EFFECT_DELAY_MS` instead.
 const INEXACT_ONSET_WINDOW_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in the sampled request counts.
 const PROPAGATION_DELAY_MS: u64 = 5_000;
@@ -37,7 +37,7 @@ pub struct Suspects {
 
 /// How precisely the start of a problem is known.
 #[derive(Clone, Copy)]
-pub enum Onset {
+pub enum OnsetPrecision {
     /// Calls succeeded until the moment when the problem began.
     Exact,
     /// A request rate became abnormal, which shows only roughly when the problem began.
@@ -75,7 +75,7 @@ impl Suspects {
         history: &[SuspectChange],
         affected_resources: &[Resource],
         alarm_code: Option<Code>,
-        (onset_range_ms, onset): (&RangeInclusive<u64>, Onset),
+        (onset_range_ms, precision): (&RangeInclusive<u64>, OnsetPrecision),
     ) -> Self {
         let mut suspects = Self::default();
         for SuspectChange {
@@ -92,17 +92,19 @@ impl Suspects {
                 continue;
             };
             let lead_time_ms = onset_range_ms.start().saturating_sub(at_ms);
-            let lead_time_max_ms = match onset {
+            let lead_time_max_ms = match precision {
                 // A changed TTL has no visible effect until values expire.
                 _ if facts.action == Some(AuditAction::ChangeTtl) => SETTING_EFFECT_DELAY_MS,
                 // Pausing a scheduled task also has a delayed effect. The task stops refreshing its
                 // values, but they stay readable until their TTL expires.
                 _ if is_unresumed_task_pause(history, at, facts) => SETTING_EFFECT_DELAY_MS,
-                Onset::AlarmTimeOnly if effects.impact == Impact::Delayed => {
+                OnsetPrecision::AlarmTimeOnly if effects.impact == Impact::Delayed => {
                     SETTING_EFFECT_DELAY_MS
                 }
-                Onset::AlarmTimeOnly | Onset::Approximate => INEXACT_ONSET_WINDOW_MS,
-                Onset::Exact => PROPAGATION_DELAY_MS,
+                OnsetPrecision::AlarmTimeOnly | OnsetPrecision::Approximate => {
+                    INEXACT_ONSET_WINDOW_MS
+                }
+                OnsetPrecision::Exact => PROPAGATION_DELAY_MS,
             };
 
             if lead_time_ms <= lead_time_max_ms

@@ -18,7 +18,7 @@ pub(super) fn create_bindings<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
         }),
     )?;
     bindings.set("parseUrl", Func::from(parse_url))?;
-    bindings.set("changeUrl", Func::from(change_url))?;
+    bindings.set("changeUrl", Func::from(set_url_component))?;
     Ok(bindings)
 }
 
@@ -26,9 +26,9 @@ fn find_encoding(encoding_label: &Text) -> Option<&'static Encoding> {
     Encoding::for_label_no_replacement(encoding_label.0.as_bytes())
 }
 
-fn decode(encoding_label: Text, bytes: Bytes, is_fatal: bool) -> Option<String> {
+fn decode(encoding_label: Text, bytes: Bytes, rejects_malformed: bool) -> Option<String> {
     let (text, has_errors) = find_encoding(&encoding_label)?.decode_without_bom_handling(&bytes.0);
-    if is_fatal && has_errors {
+    if rejects_malformed && has_errors {
         None
     } else {
         Some(text.into_owned())
@@ -47,7 +47,7 @@ fn parse_url(input: Text, base_url: Option<Text>) -> Option<String> {
     Some(join_components(url))
 }
 
-fn change_url(href: Text, component: Text, Text(value): Text) -> Option<String> {
+fn set_url_component(href: Text, component: Text, Text(value): Text) -> Option<String> {
     let mut url = Url::parse(&href.0).ok()?;
     match component.0.as_str() {
         "protocol" => quirks::set_protocol(&mut url, &value).ok()?,

@@ -64,8 +64,9 @@ impl Cache {
         )))
     }
 
-    /// Returns whether the result was invalidated after `basis` was read. Fails with `Busy` if
-    /// `basis` used a marker, but this node finds no marker bucket to use.
+    /// Returns whether the result was invalidated since `basis`, the state from which the result is
+    /// computed. Fails with `Busy` if `basis` includes a marker, but this node cannot find the
+    /// marker bucket.
     pub(super) async fn was_invalidated(
         &self,
         query: &CacheQuery,

@@ -136,9 +136,9 @@ impl DocumentService {
 
     /// Returns the time that selects which version is shown as current.
     ///
-    /// Until this node has checked its clock against its peers, this is `sealed_until_ms`, the time
-    /// up to which the version history is final. With a wrong clock, calling `now_ms` could
-    /// permanently switch this node to a future version.
+    /// Until this node has checked its clock against its peers, the result is `sealed_until_ms`,
+    /// the time up to which the version history is final. `Self::now_ms` is avoided until then,
+    /// because with a wrong clock that call could permanently switch this node to a future version.
     fn display_time_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
         if self.cluster.has_waited_for_clocks() {
             self.now_ms(documents)

@@ -31,7 +31,7 @@ const COOLDOWN_FACTOR: u32 = 10;
 const FAILURES_BEFORE_BACKOFF: u64 = 5;
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
-/// The scheduled retry of a collection that failed or lacked disk space.
+/// The scheduled retry of a collection that failed or skipped some work.
 struct ScheduledRetry {
     not_before: Instant,
     failure_count: u64,
@@ -73,7 +73,8 @@ impl Files {
         }
     }
 
-    /// Runs one collection. Returns whether there was enough disk space to complete it.
+    /// Runs one collection. Returns false if it skipped some work, because disk space was short or
+    /// the LSM tree had too much garbage.
     async fn collect_garbage(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let store = Arc::clone(&self.store);
         let chunk_buckets = self.chunk_bucket_ids();
@@ -95,7 +96,9 @@ impl Files {
                 })
                 .await?
             {
-                CollectionProgress::InProgress(remaining_work) => collection = remaining_work,
+                CollectionProgress::InProgress(advanced_collection) => {
+                    collection = advanced_collection
+                }
                 CollectionProgress::Complete => return Ok(true),
                 CollectionProgress::OutOfSpace => return Ok(false),
             }

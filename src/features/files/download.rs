@@ -104,7 +104,7 @@ impl Files {
 }
 
 impl Download {
-    /// Makes the download read a chunk from `snapshot` if the chunk has since been deleted.
+    /// Sets a snapshot to fall back on for chunks that have been deleted since it was taken.
     #[must_use]
     pub fn with_snapshot(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
         Self {

@@ -165,9 +165,9 @@ impl Files {
             return Ok(());
         }
 
-        // Returns `None` if a record has no upload that can expire, and otherwise whether one has
-        // expired.
         let now_ms = self.cluster.earliest_time_ms();
+        // Returns `Some(true)` if the record has an expired upload, `Some(false)` if an upload may
+        // expire later, and `None` if no upload can expire.
         let check_expiry =
             move |object: &Object| match decode_stored_row(object.live_siblings(0).next()) {
                 Ok(row) => row

@@ -31,9 +31,9 @@ use ringfort_runtime::worker;
 /// How long one chunk may take to arrive. This is enough for a link with a third of the bandwidth
 /// of NB-IoT (narrowband cellular).
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a running upload renews its entry in the file's metadata. This interval plus the
-/// longest wait for a chunk must stay well below `UPLOAD_STALL_TIMEOUT_MS`, the time after which an
-/// entry expires without a renewal.
+/// How often a running upload renews its entry in the file's metadata. Without a renewal, the entry
+/// expires after `UPLOAD_STALL_TIMEOUT_MS`. This interval plus the longest wait for a chunk must
+/// stay well below that time.
 const RENEW_INTERVAL: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -94,7 +94,7 @@ impl Files {
             share.check_fits_quota(options.expected_size.unwrap_or(0))?;
             share.admit_write(file.key.as_bytes().len())?;
         }
-        self.disk.check_space()?;
+        self.disk.check_accepts_writes()?;
         let permit = Some(self.permits.acquire_upload(caller)?);
 
         let id = UploadId(rng::u128().map_err(NodeError::io("asking for randomness"))?);

@@ -530,7 +530,8 @@ impl LastSeen {
     ) -> io::Result<()> {
         let fleet_keys = self.table.lock().fleet_keys();
 
-        // Without contact to a leader, this node's control state may lack fleets that still exist.
+        // While this node is cut off from the Raft leader, its copy of the cluster configuration
+        // may lack fleets that still exist.
         let is_state_current = self.control.contact_age_if_stale().is_none();
         for fleet_key in fleet_keys {
             if is_state_current && self.is_fleet_removed(&fleet_key) {

@@ -172,8 +172,8 @@ impl QueryRun<'_> {
     }
 
     async fn collect_page(mut self) -> Result<ResultPage, NodeError> {
-        // Never use `resume_position` as the page's cursor. It may contain a key outside
-        // `key_prefix`, which the caller may not be allowed to see.
+        // Never return `resume_position` (where the index scan stopped) as the page's cursor. It
+        // may contain a key outside `key_prefix`, which the caller may not be allowed to see.
         let mut page = ResultPage::new(self.query.limit, self.query.with_values);
         let mut last_position = None;
         loop {
@@ -182,10 +182,10 @@ impl QueryRun<'_> {
                 scanned_through: resume_position,
             } = self.fetch_candidates().await?;
             let concurrency = CONCURRENT_READS_MAX.min(self.query.limit + 1);
-            let mut hits = stream::iter(positions)
+            let mut read_results = stream::iter(positions)
                 .map(|position| self.read_candidate(position))
                 .buffered(concurrency);
-            while let Some((position, hit)) = hits.try_next().await? {
+            while let Some((position, hit)) = read_results.try_next().await? {
                 let is_page_full =
                     hit.is_some_and(|(listed_key, object)| !page.push(listed_key, object));
                 if is_page_full
@@ -201,7 +201,7 @@ impl QueryRun<'_> {
                 }
                 last_position = Some(position.0.to_vec());
             }
-            drop(hits);
+            drop(read_results);
 
             let Some(resume_position) = resume_position else {
                 return Ok(page);

@@ -26,14 +26,14 @@ const EVICTABLE_AFTER: Duration = Duration::from_secs(60);
 impl TrackedBucket {
     /// Checks whether there is room for an id that is new to this node.
     pub(super) fn check_capacity(&self, id: &str, quota: Option<&Share>) -> Result<(), NodeError> {
-        let cluster_id_count = self
+        let cluster_wide_count = self
             .roster
             .lock()
             .as_ref()
             .filter(|roster| !roster.contains(id))
             .map_or(0, Roster::id_count);
         let local_leases = self.local_leases.lock();
-        let present_count = cluster_id_count.max(local_leases.id_count());
+        let present_count = cluster_wide_count.max(local_leases.id_count());
         if present_count >= IDS_MAX {
             return Err(Reason::Full
                 .because(format!(
@@ -60,14 +60,13 @@ impl Presence {
     /// Makes room for one more bucket with presence. At the limit, it disables presence in buckets
     /// that have no present ids.
     ///
-    /// If there is still no room, this fails only for an unscoped device token. For other callers,
-    /// the command that enables presence fails later.
+    /// If there is still no room, this fails only for an unscoped device token (one with access to
+    /// all buckets). For other callers, the command that enables presence fails later.
     pub(super) async fn ensure_bucket_slot(
         self: &Arc<Self>,
         caller: &Caller,
     ) -> Result<(), NodeError> {
-        // An unscoped device token (one with access to all buckets) must leave some slots free for
-        // other callers.
+        // An unscoped device token must leave some slots free for other callers.
         let unscoped_token_quota = match &caller.share {
             Some(quota) if !caller.has_restricted_access() => Some(quota),
             _ => None,

@@ -243,7 +243,7 @@ impl Presence {
             id: id.to_owned(),
             state,
             since: time::rfc3339(since_ms),
-            ttl: units::short_duration(rows.last()?.ttl_ms),
+            ttl: units::exact_duration(rows.last()?.ttl_ms),
             machines,
             text: (value.is_none() && !raw_value.0.is_empty())
                 .then(|| String::from_utf8_lossy(&raw_value.0).into_owned()),

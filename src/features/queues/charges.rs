@@ -64,7 +64,7 @@ impl Queues {
                     && wait_s >= DEFERRAL_MIN.as_secs()
                 {
                     queues
-                        .indebted_devices
+                        .over_quota_devices
                         .insert(device, Duration::from_secs(wait_s));
                 }
             };
@@ -89,7 +89,7 @@ impl Queues {
             return None;
         }
 
-        let paid_off_at = *self.indebted_devices.0.lock().get(&device)?;
+        let paid_off_at = *self.over_quota_devices.0.lock().get(&device)?;
         paid_off_at.checked_duration_since(time::mono())
     }
 

@@ -287,9 +287,9 @@ impl Queues {
 
     /// Counts the jobs in these partitions. Blocks the thread.
     ///
-    /// Also returns the rows that need [`Queues::advance_row`], because their timestamp is in the
-    /// future or they hold a dead job whose retention period has ended. A separate search finds the
-    /// rows that need it because a timer has expired.
+    /// Also returns the rows to pass to [`Queues::advance_row`]: those with a timestamp in the
+    /// future, and those that hold a dead job whose retention period has ended. Rows with an
+    /// expired timer need that call too, but a separate search finds them.
     fn scan(
         &self,
         queue: &Queue,

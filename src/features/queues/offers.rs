@@ -110,7 +110,11 @@ impl Queues {
                     .assignment(partition)
                     .read_quorum(bucket.replication)
                     .owners;
-                home_partitions.extend(replicas.first().map(|preferred| (*preferred, partition)));
+                home_partitions.extend(
+                    replicas
+                        .first()
+                        .map(|first_owner| (*first_owner, partition)),
+                );
                 replica_count_min = replica_count_min.min(replicas.len());
                 for owner in replicas.iter() {
                     let partitions = partitions_by_node.entry(*owner).or_default();
@@ -215,7 +219,7 @@ impl Queues {
         let started_at = MonotonicTime::now();
         loop {
             let mut offer_state = queue.offer_state.lock().await;
-            let mut changes = self
+            let mut change_receiver = self
                 .update_window(queue, &mut offer_state, request_time_ms)
                 .await?;
             let waited_ms = time::millis(started_at.elapsed());
@@ -228,8 +232,11 @@ impl Queues {
             if remaining_ms == 0 {
                 return Ok(());
             }
-            let _timeout_result =
-                timeout(Duration::from_millis(remaining_ms), changes.changed()).await;
+            let _timeout_result = timeout(
+                Duration::from_millis(remaining_ms),
+                change_receiver.changed(),
+            )
+            .await;
         }
     }
 

@@ -70,7 +70,7 @@ fn invalid_cursor_error() -> NodeError {
     invalid_request_error("after: give the `next` of a page")
 }
 
-/// A position in the list of waiting jobs.
+/// A position in the list that `list_waiting_jobs` returns, which has all jobs that are not dead.
 struct WaitingCursor {
     /// The *horizon*: the time that splits the list into two parts. The first part has the groups
     /// that become ready before this time, and the second part has the rest. All pages use the same
@@ -78,6 +78,7 @@ struct WaitingCursor {
     horizon_ms: u64,
     /// Whether the cursor is in the second part of the list.
     is_beyond_horizon: bool,
+    /// The index position after which the list continues. `None` is the start of the part.
     after: Option<Vec<u8>>,
 }
 

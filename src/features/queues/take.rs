@@ -111,9 +111,11 @@ impl Drop for WaitingTakeGuard<'_> {
 }
 
 impl Queues {
-    /// Leases jobs that are ready now. For fairness, a take gets no jobs if other takes are already
-    /// waiting, it has no `group`, and its `wait_max` is at least `POLL_WAIT`. Such a take must
-    /// queue behind the others in [`Self::wait_for_jobs`].
+    /// Leases jobs that are ready now.
+    ///
+    /// For fairness, a take that can wait does not overtake the takes that are already waiting. It
+    /// gets no jobs here, and must queue behind them in [`Self::wait_for_jobs`]. This applies only
+    /// to a take that has no `group` and a `wait_max` of at least `POLL_WAIT`.
     pub async fn take(
         self: &Arc<Self>,
         queue: &Queue,

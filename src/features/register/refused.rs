@@ -2,9 +2,10 @@
 //! them. A register is a set of locks, each identified by an id. Only a lock's holder may save
 //! state under it, so a save with an outdated fencing token is refused.
 //!
-//! A refused state is stored under the key `HASH/FENCE-DIGEST`, and `FENCE-DIGEST` is its name.
-//! `HASH` is a hash of the id; the id itself could make the key too long. `FENCE` is the fencing
-//! token. `DIGEST` is a digest of the state, so that a repeated save does not add a second copy.
+//! A refused state is stored under the key `HASH/FENCE-DIGEST`. The part `FENCE-DIGEST` is the
+//! state's name. `HASH` is a hash of the id, because the id itself could make the key too long.
+//! `FENCE` is the fencing token. `DIGEST` is a digest of the state, so that a repeated save does
+//! not add a second copy.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -103,8 +103,9 @@ impl SinkService {
         Ok(progress_by_segment)
     }
 
-    /// Returns the numbers of the stored log entries within `hours`, by segment. The result is the
-    /// union over all responding nodes. Fails unless a read quorum of every partition responds.
+    /// Returns, for each segment within `hours`, the set of entry numbers that the log stores. The
+    /// result is the union over all responding nodes. Fails unless a read quorum of every partition
+    /// responds.
     async fn list_stored_entries(
         &self,
         log: BucketId,
@@ -291,6 +292,8 @@ impl SinkService {
     }
 }
 
+/// Parses a log entry's id, which the API calls an event id. `field` names the request parameter in
+/// the error.
 pub(super) fn parse_event_id(field: &str, text: &str) -> Result<EntryId, NodeError> {
     let excerpt: String = text.chars().take(80).collect();
     EntryId::parse(text.trim()).ok_or_else(|| {

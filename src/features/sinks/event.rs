@@ -104,12 +104,14 @@ impl<'e> Event<'e> {
 
         // Some content types, such as `application/x-ndjson`, have "json" in their name but are not
         // JSON. The event keeps such a content type, and carries the value as a string.
-        let is_json_like = !declares_json && content_type.to_ascii_lowercase().contains("json");
-        let portability = if text.is_some() && coding::may_be_json(content_type) && !is_json_like {
-            JsonPortability::classify(body)
-        } else {
-            JsonPortability::Invalid
-        };
+        let is_json_in_name_only =
+            !declares_json && content_type.to_ascii_lowercase().contains("json");
+        let portability =
+            if text.is_some() && coding::may_be_json(content_type) && !is_json_in_name_only {
+                JsonPortability::classify(body)
+            } else {
+                JsonPortability::Invalid
+            };
 
         (self.datacontenttype, self.contentencoding) = (content_type, content_encoding);
         if let JsonPortability::Portable(json) = portability {

@@ -203,12 +203,12 @@ impl SinkService {
                 continue;
             };
 
-            let full_change = self
+            let change_with_map_record = self
                 .fill_in_map_records(vec![((), id, change.clone())], LISTED_EVENT_BYTES_MAX)
                 .await
                 .0
                 .pop();
-            let event = full_change
+            let event = change_with_map_record
                 .filter(|((), change)| change.payload_bytes() <= LISTED_EVENT_BYTES_MAX)
                 .map(|((), change)| {
                     event::render(
@@ -240,7 +240,7 @@ impl SinkService {
         selection: EventSelection,
     ) -> Result<Affected, NodeError> {
         let (_, feeds) = self.find_sink(name).await?;
-        let selected = self
+        let selected_entries = self
             .select_entries(name, &feeds, command, selection)
             .await?;
 
@@ -268,8 +268,8 @@ impl SinkService {
                 return Ok(Affected::default());
             };
 
-            let stored = self.kv.read_key(&segment.progress_key(), None).await?;
-            let mut progress = DeliveryProgress::from_object(stored.as_deref());
+            let stored_progress = self.kv.read_key(&segment.progress_key(), None).await?;
+            let mut progress = DeliveryProgress::from_object(stored_progress.as_deref());
             let numbers = match command {
                 EventCommand::Park => progress.waiting_entries(
                     bucket_feed.id,
@@ -301,8 +301,8 @@ impl SinkService {
             }
 
             if affected_count > 0 {
-                let context = stored
-                    .map(|stored| stored.context.clone())
+                let context = stored_progress
+                    .map(|stored_progress| stored_progress.context.clone())
                     .unwrap_or_default();
                 self.kv
                     .save_delivery_progress(segment, &progress, context)
@@ -328,7 +328,7 @@ impl SinkService {
                 gone: total.gone + part.gone,
             })
         };
-        let affected = stream::iter(selected)
+        let affected = stream::iter(selected_entries)
             .map(apply_to_segment)
             .buffer_unordered(CONCURRENCY_MAX)
             .try_fold(Affected::default(), add_counts)

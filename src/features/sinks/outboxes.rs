@@ -257,7 +257,7 @@ impl OutboxScanner {
                         return true;
                     };
 
-                    // After a failed read the key is checked again in the next round.
+                    // If the read fails, keep the key, so that the next tick checks it again.
                     let Ok(oldest_version) = self.oldest_outbox_version(&key) else {
                         return true;
                     };

@@ -468,8 +468,8 @@ impl SinkService {
         }
 
         if sink_name == SITE_SINK_NAME {
-            // The site sink replicates to a linked cluster and reads each key's current value
-            // itself, so it does not need `fill_in_map_records`.
+            // Skip `fill_in_map_records` for the site sink, which replicates to a linked cluster.
+            // That sink reads each key's current value itself.
             return changes
                 .into_iter()
                 .map(|(entry, _, change)| (entry, change))
@@ -593,8 +593,9 @@ impl SinkService {
         }
     }
 
-    /// Returns the keys in `partition` that have changes in this node's log which the site sink has
-    /// not yet sent to the linked cluster. Does blocking I/O.
+    /// Returns the keys in `partition` whose changes are in this node's log but have not been sent
+    /// to the linked cluster yet. The *site sink* is the internal sink that sends them. Does
+    /// blocking I/O.
     ///
     /// Returns `None` if there are too many unsent entries, or if they cannot be determined now,
     /// for example while all of the bucket's values are being copied to the log.

@@ -30,7 +30,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const WRITE_ARRIVAL_MS_MAX: u64 = 30_000;
 
 impl SinkService {
-    /// Returns the bucket whose changes this change log records, if it is a `map` bucket.
+    /// Returns the bucket that the change log `log_id` belongs to, if it is a `map` bucket.
     fn map_bucket_of(&self, log_id: BucketId) -> Option<Bucket> {
         let view = self.control.view();
         let (bucket_id, _) = view

@@ -126,14 +126,15 @@ fn is_undelivered(progress: &DeliveryProgress, feed: SinkId, id: EntryId) -> boo
 
 /// Whether a backup must include this change.
 ///
-/// Values logged by a full copy (a resend of the whole bucket) are omitted, because a restored sink
-/// repeats that copy. Deletes are always saved. An in-place restore logs its deletes with the cause
-/// `FullCopy` too, and the repeated copy would not resend them.
+/// A full copy resends a whole bucket to a sink. The values that it logs are not saved, because a
+/// restored sink repeats the full copy. Deletes are saved even if their cause is `FullCopy`: an
+/// in-place restore logs such deletes, and a new full copy would not resend them.
 fn must_be_saved(change: &LoggedChange) -> bool {
     change.cause != Cause::FullCopy || matches!(change.version.content, Content::Tombstone)
 }
 
-/// Each user-defined sink's name with each of its feeds.
+/// Returns a `(sink name, feed)` pair for every feed of every user-defined sink. A feed is a sink's
+/// subscription to one bucket.
 fn user_feeds(state: &State) -> impl Iterator<Item = (&String, BucketFeed)> {
     user_sinks(state).flat_map(|(name, sink)| {
         feeds_of(state, sink)

@@ -379,7 +379,7 @@ impl SinkService {
                             >= service.log_bytes_max() / 100 * NEARLY_FULL_PERCENT;
                     service.lock_backlog().mark_removable_entries(
                         WallTime::now().as_millis(),
-                        is_nearly_full || service.disk.check_space().is_err(),
+                        is_nearly_full || service.disk.check_accepts_writes().is_err(),
                     );
                     *service.cached_status.lock() = service.count_backlog();
                 }

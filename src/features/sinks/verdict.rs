@@ -101,9 +101,12 @@ mod tests {
     use super::parse_refusal_response;
 
     fn refused_ids_and_reasons(body: &[u8]) -> Option<Vec<(String, String)>> {
-        parse_refusal_response(body)
-            .ok()
-            .map(|refusals| refusals.into_iter().map(|it| (it.id, it.why)).collect())
+        parse_refusal_response(body).ok().map(|refusals| {
+            refusals
+                .into_iter()
+                .map(|refusal| (refusal.id, refusal.why))
+                .collect()
+        })
     }
 
     #[test]

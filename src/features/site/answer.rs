@@ -21,7 +21,7 @@ use ringfort_proto::site::{Invite, Link, LinkTerms, Role, SiteCommand, invite};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const LEASE_MS_MAX: u64 = 3_600_000;
+const BATCH_LEASE_MS_MAX: u64 = 3_600_000;
 
 /// What a call's secret belongs to: an invite, or an existing link.
 enum SecretGrant {
@@ -71,7 +71,7 @@ impl SiteService {
             level: remote_level,
             body: call,
         } = Frame::<Call>::decode(message).map_err(|error| invalid_field_error("body", error))?;
-        self.control.state().check_other_site(remote_cluster)?;
+        self.control.state().check_can_link_to(remote_cluster)?;
         let format_level = remote_level.min(self.accepted_format_level());
 
         let reply = match (grant, call) {
@@ -294,15 +294,15 @@ impl SiteService {
         &self,
         terms: &LinkTerms,
         format_level: FormatLevel,
-        confirmed_batch_id: Option<String>,
+        acked_batch_id: Option<String>,
         lease_ms: u64,
         batch_sizer: BatchSizer,
     ) -> Result<Reply, NodeError> {
-        if let Some(batch_id) = confirmed_batch_id {
+        if let Some(batch_id) = acked_batch_id {
             self.confirm_batch(&batch_id).await?;
         }
 
-        let lease_duration = Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX));
+        let lease_duration = Duration::from_millis(lease_ms.clamp(1000, BATCH_LEASE_MS_MAX));
         let Some(batch) = self.lease_log_batch(lease_duration, batch_sizer).await? else {
             return Ok(Reply::Objects {
                 batch_id: None,

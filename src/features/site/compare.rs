@@ -79,8 +79,8 @@ impl SiteService {
 
     /// Asks the other site to run the comparison, and waits for the result.
     ///
-    /// This site cannot open connections, so the request travels in the reply to the other site's
-    /// next status report. The request is broadcast within this cluster, because any node may
+    /// Used when only the other site opens connections. The request then travels in the reply to
+    /// that site's next status report. It is broadcast within this cluster, because any node may
     /// receive that report.
     async fn request_comparison(&self) -> Result<Vec<BucketDiff>, NodeError> {
         let request_id = random_u64();

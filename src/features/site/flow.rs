@@ -351,9 +351,9 @@ impl<'s> LinkFlow<'s> {
         let started_at = time::mono();
         let reply = self.connection.call(call).await;
         match &reply {
-            // The call succeeded only after an attempt whose response was lost and may have been
-            // too large. Shrink the batches despite the success: the changes in the lost response
-            // are still leased, so this reply may simply be empty.
+            // An earlier attempt of this call lost its response, possibly because that response was
+            // too large. The changes in the lost response are still leased, so the retry may have
+            // succeeded only because its reply was empty. Shrink the batches despite the success.
             Ok(Reply::Objects { .. }) if self.connection.has_lost_response => {
                 self.unconfirmed_batch_id = None;
                 self.shrink_batches(entries_max);

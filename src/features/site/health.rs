@@ -220,7 +220,7 @@ impl SiteService {
 
     /// Returns the status of the internal sink, which delivers this site's changes to the other
     /// site. Returns `None` if this site only receives, or if the status cannot be read.
-    async fn outgoing_sink(&self, terms: &LinkTerms) -> Option<SinkView> {
+    async fn outgoing_sink_view(&self, terms: &LinkTerms) -> Option<SinkView> {
         if !terms.direction.sends() {
             return None;
         }
@@ -228,7 +228,7 @@ impl SiteService {
     }
 
     pub(super) async fn backlog_report(&self, terms: &LinkTerms) -> SiteStatusReport {
-        let Some(sink) = self.outgoing_sink(terms).await else {
+        let Some(sink) = self.outgoing_sink_view(terms).await else {
             return SiteStatusReport::default();
         };
 
@@ -266,7 +266,7 @@ impl SiteService {
 
     async fn link_view(&self, link: &Link) -> LinkView {
         let direction = link.terms.direction;
-        let sink = self.outgoing_sink(&link.terms).await;
+        let sink = self.outgoing_sink_view(&link.terms).await;
         let link_status = self.link_status();
         let is_copying = sink.as_ref().is_some_and(|sink| !sink.copying.is_empty());
         let failure_reason = link_status.failure_reason();
@@ -380,7 +380,7 @@ impl Subsystem for SiteService {
         let link_status = self.link_status();
         let failing_finding = (link_status.failure_duration_ms() > lag_alarm_ms).then(|| {
             let cause =
-                format!("The link to the second site has failed for more than {}.", units::short_duration(lag_alarm_ms));
+                format!("The link to the second site has failed for more than {}.", units::exact_duration(lag_alarm_ms));
             let remedy =
                 "See why with `ringfort site show`. If the other site is gone for good, run `ringfort site rm`.";
             Finding::new(Code::SiteFailing, Subject::Cluster, cause, remedy.to_owned())

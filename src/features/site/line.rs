@@ -27,8 +27,8 @@ use ringfort_runtime::settings::calls::{CallError, IsolatedCopyError, OutboundCo
 
 /// A call fails if the other site sends no data for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long this site sends the base data format after the other site has refused a newer one. It
-/// then tries the newer format again, in case the other site has been upgraded.
+/// How long this site uses `BASE_FORMAT_LEVEL` after the other site has refused a newer format
+/// level. It then tries the newer level again, in case the other site has been upgraded.
 const FORMAT_RETRY_DELAY: Duration = Duration::from_secs(3600);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
@@ -110,7 +110,7 @@ pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, Ad
         let allowlist = host_and_port(address)
             .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
         let is_valid = address.len() <= ADDRESS_BYTES_MAX
-            && allowlist.is_some_and(|may_call| Endpoint::new(address, &may_call).is_ok());
+            && allowlist.is_some_and(|hosts| Endpoint::new(address, &hosts).is_ok());
         is_valid
             .then(|| address.to_owned())
             .ok_or(AddressError::Malformed)

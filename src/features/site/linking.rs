@@ -179,7 +179,7 @@ impl SiteService {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
         state.check_not_restored_copy()?;
-        state.check_other_site(remote_cluster)?;
+        state.check_can_link_to(remote_cluster)?;
 
         // Derive the link's secret from the invite's secret, so that every attempt gets the same
         // one. A retry can then authenticate with that secret, even if the first attempt has used
@@ -272,7 +272,7 @@ impl SiteService {
         let is_linked = |name: &String| {
             [local_buckets, remote_buckets]
                 .iter()
-                .all(|site| site.get(name).is_some_and(|it| it.is_linked))
+                .all(|buckets| buckets.get(name).is_some_and(|bucket| bucket.is_linked))
         };
 
         for name in local_buckets
@@ -287,9 +287,9 @@ impl SiteService {
                 BucketContents::default()
             };
 
-            // A restore rolls back the app's state, so the app may reuse keys and overwrite newer
-            // values on the other site. A suspended app is no risk, because it does not run until
-            // an admin starts it.
+            // Restoring this site from a backup rolls back the deployed app's state. The app may
+            // then reuse keys, and overwrite newer values on the other site. A suspended app is no
+            // risk, because it does not run until an admin starts it.
             let state = self.control.state();
             let may_overwrite = !may_merge
                 && !state.sections.site_app_state.is_suspended

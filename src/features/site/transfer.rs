@@ -357,7 +357,7 @@ impl SiteService {
         }
 
         if object.live_siblings(0).next().is_some() {
-            self.disk.check_space()?;
+            self.disk.check_accepts_writes()?;
         }
 
         let partition = key.partition();

@@ -1,6 +1,6 @@
 //! A source imports a file into a bucket on a schedule. Each scheduled run has one or more
-//! attempts. This module runs one attempt: it fetches the file, compares it with the bucket, stores
-//! its rows, removes the rows that are no longer in the file, and reports the result.
+//! attempts. This module runs one attempt: it fetches the file, stores its rows, and reports the
+//! result. In mirror mode, it also removes the stored rows that are no longer in the file.
 
 use std::fs::File;
 use std::path::Path;
@@ -271,9 +271,9 @@ impl Attempt<'_> {
 
     /// Imports a file into the bucket.
     ///
-    /// A file that fails a safety check is blocked until an operator approves it. A blocked file
-    /// removes no rows from the bucket. Whether its own rows are stored depends on which check
-    /// failed.
+    /// A file that fails a safety check is blocked until an operator approves it. Importing a
+    /// blocked file never removes rows from the bucket. Whether the file's rows are stored depends
+    /// on which check failed.
     async fn apply_file(&mut self, file: File, file_info: FileInfo) -> Result<(), RunFailure> {
         let definition = &self.source.definition;
         let hash = file_info.hash();
@@ -353,8 +353,8 @@ impl Attempt<'_> {
             });
         }
 
-        // Scan the bucket again only if the keys to remove span more than one page. Usually they
-        // fit into the page that the comparison returned.
+        // The comparison returned only the last page of the keys to remove. Usually that page holds
+        // them all. If it does not, scan the bucket again.
         if comparison.missing_key_count > last_vanished_page.len() as u64 {
             self.remove_vanished_keys(&bucket, &file_keys)
                 .await

@@ -33,8 +33,9 @@ impl TaskService {
         }));
     }
 
-    /// Returns the name and failure reason of each failing task with this `placement`. Omits
-    /// sources (scheduled file imports), which have their own alarm.
+    /// Returns the name and failure reason of each failing task. `placement` selects either the
+    /// tasks that run on one node or those that run on every node. Omits sources (scheduled file
+    /// imports), which have their own alarm.
     fn failing_tasks(&self, placement: On) -> Vec<(String, String)> {
         let state = self.control.state();
         let now_ms = self.cluster.earliest_time_ms();
@@ -137,7 +138,7 @@ impl Subsystem for TaskService {
                         LedgerOutcome::Missed,
                     ]
                     .into_iter()
-                    .find(|it| run.outcome == Some(RunOutcome::from_name(it.name())));
+                    .find(|outcome| run.outcome == Some(RunOutcome::from_name(outcome.name())));
                     let failure = failed_outcome.and_then(|failed_outcome| {
                         health::failure_reason(&task.definition, failed_outcome, &run.note)
                     });

@@ -62,9 +62,9 @@ impl TaskService {
         let _timeout_result = timeout(SHUTDOWN_GRACE_PERIOD, self.running_calls.write()).await;
     }
 
-    /// Polls this node's own scheduler, which handles the `On::Each` tasks. Also spawns a
-    /// [`Self::compete_for_attempts`] loop for each task with a `call` that has none yet. Never
-    /// waits for Raft.
+    /// Polls this node's own scheduler, which handles the tasks that run on every node. Also keeps
+    /// one [`Self::compete_for_attempts`] loop running for each task that has a `call` target.
+    /// Never waits for Raft.
     async fn supervise_runners(self: &Arc<Self>) {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {
@@ -107,6 +107,7 @@ impl TaskService {
             .is_some_and(|task| state.task_awaits_promotion(&task.definition))
     }
 
+    /// Returns the task's definition, if the task exists and has a `call` target.
     fn callable_definition(&self, task_name: &str) -> Option<Definition> {
         let tasks = self.dispatcher_for_task(task_name).tasks();
         Some(tasks.by_name.get(task_name)?.definition.clone())
@@ -159,8 +160,8 @@ impl TaskService {
             if let Some(outcome) = outcome
                 && outcome != LedgerOutcome::Ok
             {
-                // Record only the outcome. The attempt's note (its result text) may quote a
-                // program's response.
+                // Leave the attempt's note (its result text) out of the error, because it may quote
+                // a program's response.
                 let error = format!("task `{name}`: an attempt ended as `{}`", outcome.name());
                 ringfort_base::tasks::record_error(Self::NAME, error);
             }

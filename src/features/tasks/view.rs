@@ -120,7 +120,7 @@ impl TaskService {
             } else {
                 ProgramState::Silent
             },
-            patience: units::short_duration(session.timeout_ms),
+            patience: units::exact_duration(session.timeout_ms),
             name: session.name,
             node: node_name,
             url,

@@ -40,7 +40,7 @@ pub(super) struct WebPort {
     server: Server,
     /// The addresses of the main listeners, which serve the console and the API. The web port is
     /// opened on the same IP addresses.
-    console_addresses: Vec<(SocketAddr, Option<Tls>)>,
+    main_addresses: Vec<(SocketAddr, Option<Tls>)>,
     sockets: WebPortListeners,
     accept_tasks: Vec<JoinHandle<()>>,
     /// Signals the listeners of the current port, and their connections, to stop.
@@ -75,13 +75,13 @@ impl WebPort {
             )
         });
 
-        let mut console_addresses = Vec::<(SocketAddr, _)>::new();
+        let mut main_addresses = Vec::<(SocketAddr, _)>::new();
         for (address, tls) in candidate_addresses {
-            if !console_addresses
+            if !main_addresses
                 .iter()
                 .any(|(chosen_address, _)| listener_covers(chosen_address.ip(), address.ip()))
             {
-                console_addresses.push((address, tls));
+                main_addresses.push((address, tls));
             }
         }
 
@@ -92,7 +92,7 @@ impl WebPort {
         let mut web_port = Self {
             node,
             server,
-            console_addresses,
+            main_addresses,
             sockets,
             accept_tasks: Vec::new(),
             stop: None,
@@ -154,8 +154,8 @@ impl WebPort {
         let to_port_error = |source| WebPortError { port, source };
         let mut bound_listeners = Vec::new();
         let mut sockets = Vec::new();
-        for (console_address, tls) in &self.console_addresses {
-            let mut address = *console_address;
+        for (main_address, tls) in &self.main_addresses {
+            let mut address = *main_address;
             address.set_port(port);
 
             let socket =
@@ -166,13 +166,13 @@ impl WebPort {
                     address,
                     tls: tls.is_some(),
                 },
-                console_port: console_address.port(),
+                console_port: main_address.port(),
             });
             sockets.push(Arc::new(socket));
         }
 
         let stop = self.stop.insert(watch::Sender::new(false));
-        for (socket, (_, tls)) in sockets.iter().cloned().zip(self.console_addresses.clone()) {
+        for (socket, (_, tls)) in sockets.iter().cloned().zip(self.main_addresses.clone()) {
             let server = Server {
                 stop: stop.subscribe(),
                 ..self.server.clone()

@@ -58,7 +58,7 @@ pub(super) fn respond(
     };
 
     let gzipped_file = match &asset.gzip {
-        Some(gzipped_file) if accepts_gzip(request.headers()) => Some(gzipped_file),
+        Some(gzipped_file) if may_use_gzip(request.headers()) => Some(gzipped_file),
         Some(_) | None => None,
     };
     let Representation { etag, body } = gzipped_file.unwrap_or(&asset.uncompressed);
@@ -118,7 +118,7 @@ pub(super) fn respond(
 
 /// Whether the response may be compressed. A range request is always served uncompressed, because
 /// ranges refer to the uncompressed file.
-fn accepts_gzip(headers: &HeaderMap) -> bool {
+fn may_use_gzip(headers: &HeaderMap) -> bool {
     let allows_gzip = |coding: &str| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
         let weight = weight

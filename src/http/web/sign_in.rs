@@ -32,14 +32,15 @@ use ringfort_runtime::settings::web::without_port;
 
 /// The path of the console page that sends a signed-in user back to the app.
 pub const CONSOLE_SIGN_IN_PATH: &str = "/sign-in/app";
+/// The path on the web port that checks the new session, and redirects to the requested page.
 const RETURN_PATH: &str = "/_ringfort/return";
 
-/// The script of the page that forwards to the sign-in. It appends the current URL's fragment
-/// (`#...`) to the page's link, and follows that link. Only the browser knows the fragment, and the
-/// app's client-side router may need it.
-const CONTINUE_SCRIPT: &str =
+/// The script that forwards the browser from `NoticePage` to the sign-in. It appends the current
+/// URL's fragment (`#...`) to the page's sign-in link, and follows the link. Only the browser knows
+/// the fragment, and the app's client-side router may need it.
+const FORWARD_TO_SIGN_IN_SCRIPT: &str =
     "location.replace(document.links[0].href + encodeURIComponent(location.hash));\n";
-const NOTICE_CSP: &str =
+const NOTICE_PAGE_CSP: &str =
     "default-src 'none'; script-src 'self'; style-src 'unsafe-inline'; frame-ancestors 'none'";
 
 /// The HTML page that shows an error, or forwards the browser to the sign-in.
@@ -153,9 +154,11 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
             Ok(([(header::SET_COOKIE, clearing_cookie)], response).into_response())
         }
         _ if !is_get_or_head(request) => Ok(wrong_method_response("GET, HEAD")),
-        "/_ringfort/continue.js" => {
-            Ok(([(header::CONTENT_TYPE, "text/javascript")], CONTINUE_SCRIPT).into_response())
-        }
+        "/_ringfort/continue.js" => Ok((
+            [(header::CONTENT_TYPE, "text/javascript")],
+            FORWARD_TO_SIGN_IN_SCRIPT,
+        )
+            .into_response()),
         "/_ringfort/sign-in" => Ok(render_notice(
             &sign_in_required_error(),
             Some(sign_in_url(
@@ -226,7 +229,7 @@ pub(super) fn render_notice(problem: &Problem, sign_in_url: Option<String>) -> R
 
     let mut response = (
         problem.status,
-        [(header::CONTENT_SECURITY_POLICY, NOTICE_CSP)],
+        [(header::CONTENT_SECURITY_POLICY, NOTICE_PAGE_CSP)],
         Html(html),
     )
         .into_response();

@@ -37,15 +37,15 @@ pub struct ForeignObject {
 impl Keys {
     /// Merges the objects, and returns one result for each:
     /// - `Ok(true)`: the object is durable on a quorum.
-    /// - `Ok(false)`: tombstones were purged, the owners changed or the bucket was removed. To
-    ///   retry, the caller must read the object from its source again.
+    /// - `Ok(false)`: the merge is not confirmed, because tombstones were purged, the owners
+    ///   changed or the bucket was removed. To retry, read the object from its source again.
     /// - `Err`: too few owners accepted the object.
     pub async fn merge_foreign_objects(
         &self,
         view: &View,
         objects: &[ForeignObject],
     ) -> Vec<Result<bool, NodeError>> {
-        let quorums: Vec<_> = objects
+        let quorums_by_object: Vec<_> = objects
             .iter()
             .map(|foreign_object| {
                 write_quorums(view, &foreign_object.key, None).unwrap_or_default()
@@ -54,7 +54,7 @@ impl Keys {
 
         // For each owner, the objects that it must merge, each with its index in `objects`.
         let mut objects_by_owner: BTreeMap<NodeId, Vec<(usize, &ForeignObject)>> = BTreeMap::new();
-        for (indexed_object, quorums) in objects.iter().enumerate().zip(&quorums) {
+        for (indexed_object, quorums) in objects.iter().enumerate().zip(&quorums_by_object) {
             for owner in owners_of(quorums) {
                 objects_by_owner
                     .entry(owner)
@@ -97,7 +97,8 @@ impl Keys {
 
         let current_view = self.view();
         let mut outcomes = Vec::with_capacity(objects.len());
-        for (index, (foreign_object, quorums)) in objects.iter().zip(&quorums).enumerate() {
+        for (index, (foreign_object, quorums)) in objects.iter().zip(&quorums_by_object).enumerate()
+        {
             let (acked_by, failed_merges): (Vec<_>, Vec<_>) = results_by_object
                 .remove(&index)
                 .into_iter()

@@ -52,7 +52,8 @@ struct WriteBatch {
         reason = "a write has about a KiB, and the list grows under a lock"
     )]
     writes: Vec<Box<CoordinatedWrite>>,
-    /// Each future yields events for some writes, together with their indexes in `writes`.
+    /// The pending responses, journal syncs and waits for a newer cluster configuration. Each
+    /// future yields a list of events, each paired with its write's index in `writes`.
     in_flight: FuturesUnordered<BoxedFuture<Vec<(usize, WriteEvent)>>>,
 }
 
@@ -173,8 +174,8 @@ impl WriteBatch {
             ..
         } = message;
 
-        // A single merge is sent as `Request::Merge`. That variant has no epoch or purge floor, so
-        // the enclosing frame carries them.
+        // A single merge is sent as `Request::Merge`. That variant has no fields for the merge's
+        // `epoch` and `purge_floor`, so the enclosing frame carries them.
         let merge_count = merges.len();
         let (epoch, purge_floor, request) = match <[Merge; 1]>::try_from(merges) {
             Ok(

@@ -61,6 +61,7 @@ pub struct NewBatch<T> {
 /// to `None`, which lets the next batch start.
 pub type BatchPermit = Option<RunningBatch>;
 
+/// The guard of a started batch. Until it is dropped, the batch's requests count as running.
 pub struct RunningBatch {
     /// `None` if the batch started after [`WAIT_MAX`] without a permit.
     _permit: Option<OwnedSemaphorePermit>,

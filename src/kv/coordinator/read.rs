@@ -173,11 +173,11 @@ pub(crate) struct CoordinatedRead {
     is_sampling_latency: bool,
     /// The highest view index among the owners that refused the read as stale.
     newest_view_index: u64,
-    /// The owners from which the batch must request a digest (the causal context of their copy,
-    /// without the value).
+    /// The owners whose digest is still needed. A digest is the causal context of an owner's copy,
+    /// without the value. The `batch` module sends these requests.
     digest_owners: Owners,
-    /// The pending results of this read's own requests and local merges. The batch takes them over
-    /// and awaits them.
+    /// The pending results of the requests and local merges that this read has started itself. The
+    /// `batch` module awaits them.
     in_flight: Vec<BoxedFuture<OwnerResponse>>,
     /// The channel to the client's task. `None` once the result has been sent.
     sender: Option<oneshot::Sender<ReadResult>>,
@@ -291,8 +291,8 @@ impl CoordinatedRead {
         }
     }
 
-    /// Performs the effects of the state machine. Digest requests are left to the batch, which
-    /// combines those of several reads.
+    /// Performs the I/O that the state machine requests. Remote digest requests are only queued in
+    /// `digest_owners`, so that the `batch` module can combine those of several reads.
     fn perform_effects(&mut self, kv: &Keys) {
         let local_node = kv.local_node();
         while let Some(effect) = self.state_machine.poll_effect() {

@@ -36,6 +36,7 @@ use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{PendingCommit, StoreError};
 
+/// Receives the result of a write whose replication has started.
 pub(crate) type PendingWrite = oneshot::Receiver<Result<CompletedWrite, NodeError>>;
 
 /// A write that this node has applied, and not yet sent to the other owners.
@@ -193,7 +194,7 @@ impl Keys {
             return Ok(MintRule::Always);
         }
 
-        let (lacks_seen_versions, has_no_context) = match &update.replace_scope {
+        let (lacks_client_versions, has_no_context) = match &update.replace_scope {
             ReplaceScope::ReadContext(Some(client_context)) => {
                 let local_object = self.0.store.read_newest(key)?;
                 (
@@ -205,7 +206,7 @@ impl Keys {
             ReplaceScope::ReadContext(None) | ReplaceScope::Current => (false, true),
         };
 
-        let is_read_required = lacks_seen_versions || update.condition != Condition::None;
+        let is_read_required = lacks_client_versions || update.condition != Condition::None;
         let is_read_useful = match update.kind {
             Kind::Siblings => has_no_context,
             Kind::Map => true,
@@ -227,8 +228,9 @@ impl Keys {
         let (is_read_required, deadline) = if is_read_required || update.kind == Kind::Siblings {
             (is_read_required, request.deadline)
         } else if quorum_sizes.w >= quorum_sizes.r {
-            // With W >= R, a write without a read quorum has no write quorum either. Require the
-            // read, so that such a write fails before it has any effect.
+            // The write quorum (W) is at least as large as the read quorum (R). So if the read
+            // reaches too few owners, the write would too. Require the read, so that such a write
+            // fails before it has any effect.
             (true, request.deadline)
         } else if self.lacks_read_quorum(key) {
             return Ok(MintRule::Always);
@@ -296,8 +298,8 @@ pub(super) enum WriteStep {
         /// The journal commit to wait for.
         pending: Option<PendingCommit>,
         round: u32,
-        /// Rises each time a change of sinks makes the write recreate its change log entry. Only
-        /// the sync with the highest number counts as this node's acknowledgement.
+        /// How often this write has recreated its change log entry because the bucket's sinks
+        /// changed. Only the sync with the highest number counts as this node's acknowledgement.
         sync_number: u32,
     },
     /// An owner has a newer view. Wait until this node's view has reached the given index.
@@ -676,7 +678,8 @@ impl CoordinatedWrite {
     }
 
     /// Recreates the change log entry if the bucket's sinks differ in the new view. A new sink
-    /// needs the entry, because its initial copy of the bucket may lack this write.
+    /// needs the entry, because its backfill (its initial copy of the bucket's data) may miss this
+    /// write.
     fn update_log_entry(&mut self, kv: &Keys) {
         let WriteRequest { key, update, .. } = &self.request;
         let log_target = self.view.change_log_of(key.bucket());
@@ -712,9 +715,9 @@ impl CoordinatedWrite {
         }
     }
 
-    /// Restarts the write with new quorums if `view` has a newer epoch. The caller must first call
-    /// `collect_steps`. Otherwise objects that were read earlier would be sent with the new epoch
-    /// and purge floor.
+    /// Restarts the write with new quorums if `view` has a newer epoch. Call `collect_steps` before
+    /// this method. Otherwise objects that were read earlier would be sent with the new epoch and
+    /// purge floor.
     pub(super) fn restart_if_epoch_changed(&mut self, kv: &Keys, view: &Arc<View>) {
         if !Arc::ptr_eq(view, &self.view)
             && view.assignment(self.request.key.partition()).epoch != self.epoch()

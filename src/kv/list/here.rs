@@ -34,9 +34,9 @@ const ROWS_BYTES_MAX: usize = 512 * 1024;
 /// The memory for values that are read ahead, divided equally among the prefetched keys. A value
 /// that exceeds its share is dropped, and read again when the scan reaches it.
 const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
-/// The minimum `fetch_len` in a bucket that is partitioned by key prefix. Consecutive keys then
-/// often lie in one partition, and would otherwise take many small fetches. The scan's initial
-/// fetch from each partition is exempt.
+/// The minimum number of keys per fetch in a bucket that is partitioned by key prefix. In such a
+/// bucket, consecutive keys often lie in one partition, and would otherwise take many small
+/// fetches. The minimum does not apply to the scan's first fetch from each partition.
 const PREFIX_FETCH_LEN_MIN: usize = 32;
 
 /// Describes what a [`LocalScan`] reads.
@@ -148,7 +148,7 @@ impl LocalScan {
             .and_then(|id| self.kv.0.snapshots.get_and_renew(id));
         if self.spec.snapshot_id.is_some() && self.snapshot_data.is_none() {
             self.unreadable_partitions = self.spec.partitions;
-            self.first_error = self.kv.0.disk.check_space().err();
+            self.first_error = self.kv.0.disk.check_accepts_writes().err();
         } else {
             self.start_if_needed();
         }
@@ -214,7 +214,7 @@ impl LocalScan {
                 return Some(entry);
             }
 
-            match self.read(&entry.key) {
+            match self.read_object(&entry.key) {
                 Ok(Some(object)) => return Some(KeyedObject::whole(entry.key, object)),
                 // The key is gone because the partition has moved to other nodes. The caller
                 // detects that afterwards, with `has_partition_moved`.
@@ -227,7 +227,7 @@ impl LocalScan {
         }
     }
 
-    fn read(&self, key: &IndexKey) -> Result<Option<Object>, StoreError> {
+    fn read_object(&self, key: &IndexKey) -> Result<Option<Object>, StoreError> {
         let store = &self.kv.0.store;
         let Some(snapshot_data) = &self.snapshot_data else {
             return Ok(store.read(key)?.map(Arc::unwrap_or_clone));

@@ -360,12 +360,12 @@ impl Walk {
                 .filter(|node| !snapshot.nodes.contains(node));
             unreadable_by_node.extend(absent_nodes.map(|node| (*node, Partitions::ALL)));
         }
-        let plan = match rows::assign_partitions(
+        let partitions_by_owner = match rows::assign_partitions(
             &read_quorums,
             &owners_by_preference(&self.kv, &read_quorums),
             &unreadable_by_node,
         ) {
-            Ok(plan) => plan,
+            Ok(partitions_by_owner) => partitions_by_owner,
             Err(too_few_owners) => return Ok(Err(too_few_owners)),
         };
 
@@ -377,11 +377,13 @@ impl Walk {
             detail: self.detail,
             snapshot_id: self.snapshot.as_ref().map(|snapshot| snapshot.id),
         };
-        let local_scan = plan.get(&local_node).map(|local_partitions| {
-            Box::new(LocalScan::new(&self.kv, scan_spec_for(local_partitions)))
-        });
+        let local_scan = partitions_by_owner
+            .get(&local_node)
+            .map(|local_partitions| {
+                Box::new(LocalScan::new(&self.kv, scan_spec_for(local_partitions)))
+            });
         let merger = RowMerger::new(
-            plan,
+            partitions_by_owner,
             self.range.direction,
             bucket_info.kind,
             &self.range.after,
@@ -443,12 +445,12 @@ impl Walk {
         let limit = self.fetch_len;
         let permit = Arc::clone(&self.permit);
         let partitions = local_scan.partitions();
-        let scan_result = worker::run_blocking("listing keys", move || {
+        let scan_task = worker::run_blocking("listing keys", move || {
             let _permit = permit;
             let batch = local_scan.next_batch(limit);
             Ok((local_scan, batch))
         });
-        let (mut local_scan, ScanBatch { entries, has_more }) = match scan_result.await {
+        let (mut local_scan, ScanBatch { entries, has_more }) = match scan_task.await {
             Ok(scan_and_batch) => scan_and_batch,
             Err(error) => return (None, RowsResponse::Unreadable(Partitions::ALL, Some(error))),
         };

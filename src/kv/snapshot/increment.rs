@@ -7,8 +7,8 @@
 //! equal, the object is fetched from one reader, preferably this node. Otherwise the copies are
 //! fetched and merged.
 //!
-//! A node that fails is left out of the rest of the increment, and its position in the cursor does
-//! not advance.
+//! A node that fails is excluded from the rest of the increment, and its position in the cursor
+//! does not advance.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use ringfort_proto::message::{Request, Response, SnapshotRequest};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::error::NodeError;
 
-/// A batch ends at this number of keys, or once its objects have this size.
+/// A batch ends at this number of keys, or once its objects total `BATCH_BYTES_MAX`.
 const BATCH_KEYS_MAX: usize = 2048;
 const BATCH_BYTES_MAX: u64 = 4 << 20;
 /// The maximum number of keys in one request for copies. This many keys take at most 512 KiB.
@@ -44,9 +44,10 @@ enum ListingProgress {
     All,
 }
 
-/// A key that some node has listed.
+/// A key that at least one node has listed as changed, and that no batch has processed yet.
 #[derive(Default)]
 struct PendingKey {
+    /// The known copies of the key, at most one per node.
     replicas: Vec<Replica>,
     /// The size of the largest copy.
     object_bytes: u64,
@@ -60,6 +61,7 @@ type Copies = BTreeMap<IndexKey, Vec<(NodeId, Option<StoredCopy>)>>;
 /// The nodes that did not respond, or whose responses were invalid.
 struct FailedNodes(Vec<NodeId>);
 
+/// Reads one increment from a snapshot, batch by batch.
 pub struct Increment {
     kv: Keys,
     snapshot: Arc<Snapshot>,
@@ -125,7 +127,7 @@ impl Increment {
                 && self
                     .nodes
                     .values()
-                    .all(|listed| *listed == ListingProgress::All),
+                    .all(|progress| *progress == ListingProgress::All),
             "the cursor passes only keys that were returned"
         );
 
@@ -153,7 +155,7 @@ impl Increment {
         )
     }
 
-    /// Makes one attempt at `next_batch`. After an error, the caller can leave out the failed nodes
+    /// Makes one attempt at `next_batch`. After an error, the caller can exclude the failed nodes
     /// and call this again.
     async fn try_next_batch(
         &mut self,
@@ -195,10 +197,13 @@ impl Increment {
             };
             (node, this.request(node, request).await)
         };
-        let nodes = self.nodes.iter().filter(|(_, listed)| *listed == frontier);
+        let nodes = self
+            .nodes
+            .iter()
+            .filter(|(_, progress)| *progress == frontier);
         let responses = join_all(nodes.map(|(node, _)| fetch(*node))).await;
 
-        // A node sends each page only once, so every node whose page is lost must be left out.
+        // A node sends each page only once, so every node whose page is lost must be excluded.
         let mut failed_nodes = Vec::new();
         for (node, response) in responses {
             let add_result = match response {
@@ -216,7 +221,7 @@ impl Increment {
         }
     }
 
-    /// Returns `None` if the page is invalid.
+    /// Adds a page of `node`'s changed keys to `pending`. Returns `None` if the page is invalid.
     fn add_page(&mut self, node: NodeId, page: ChangePage) -> Option<()> {
         self.next_cursor.entry(node).or_insert(page.position);
 
@@ -234,11 +239,11 @@ impl Increment {
                 .add(replica, change.object_bytes);
         }
 
-        let listed = match page.listed_until {
+        let progress = match page.listed_until {
             Some(key) => ListingProgress::Until(key.to_index_key()?),
             None => ListingProgress::All,
         };
-        self.nodes.insert(node, listed);
+        self.nodes.insert(node, progress);
         Some(())
     }
 
@@ -254,8 +259,8 @@ impl Increment {
                     .any(|replica| replica.node == node)
             };
             if !pending_key.is_probed {
-                let unlisted = self.readers(key).filter(|node| !has_listed(*node));
-                requests.extend(unlisted.map(|node| (node, key)));
+                let readers_to_probe = self.readers(key).filter(|node| !has_listed(*node));
+                requests.extend(readers_to_probe.map(|node| (node, key)));
             }
         }
         let mut copies = self.fetch_copies(requests, false).await?;
@@ -289,7 +294,7 @@ impl Increment {
             if let Some(index) = pending_key
                 .replicas
                 .iter()
-                .position(|it| it.node == local_node)
+                .position(|replica| replica.node == local_node)
             {
                 pending_key.replicas.swap(0, index);
             }

@@ -1,5 +1,6 @@
-//! Serves the requests for an *increment* (the keys that changed since a given position) from this
-//! node's part of a snapshot. The requests come from this node or from a peer. All functions block.
+//! Serves the requests of an incremental backup from this node's part of a snapshot. A request
+//! either lists the keys that changed since a given position, or reads this node's copies of some
+//! keys. It may come from this node or from a peer. All functions block.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +26,8 @@ use ringfort_store::partition::scan::RawEntry;
 /// A response ends once it has this size, or has taken this long.
 const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
-/// The most bytes that a listed change or a copy takes, apart from its key and object.
+/// An upper bound on the encoded size of a `ListedChange` or a `StoredCopy`, without its key and
+/// object.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 /// A listing of changed keys that is in progress.

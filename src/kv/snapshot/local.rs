@@ -20,7 +20,7 @@ use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::snapshot::StoreSnapshot;
 
 const IDLE_TIMEOUT: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(6);
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct LocalSnapshots {
     store: Arc<DiskStore>,
@@ -34,7 +34,8 @@ pub(crate) struct LocalSnapshot {
     pub(crate) data: StoreSnapshot,
     /// The cluster's metadata at the time of the snapshot.
     pub(crate) view: Arc<View>,
-    /// The unfinished listing of changed keys, kept here until its next page is requested.
+    /// The state of a paged listing of the keys that have changed, kept between the requests for
+    /// its pages.
     pub(super) listing: Mutex<Option<OpenListing>>,
 }
 
@@ -48,8 +49,9 @@ impl LocalSnapshots {
         }
     }
 
-    /// Pauses the journal, so that no write is acknowledged, and freezes the durable data. The
-    /// journal stays paused until it is resumed, or for [`PAUSE_MAX`].
+    /// Pauses the journal (write-ahead log), so that no write is acknowledged, and takes a snapshot
+    /// of the durable data. The journal stays paused until it is resumed, but at most for
+    /// [`PAUSE_MAX`].
     pub(super) async fn freeze(self: &Arc<Self>, id: u64) -> Result<(), NodeError> {
         self.store.journal().pause(id, time::mono() + PAUSE_MAX);
         let store = Arc::clone(&self.store);
@@ -112,7 +114,7 @@ impl LocalSnapshots {
                 tracing::warn!("the snapshot of a backup is released, because the disk is full");
                 break;
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(RELEASE_CHECK_INTERVAL).await;
         }
         self.release(id).await;
     }

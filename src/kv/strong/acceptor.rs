@@ -160,8 +160,9 @@ impl Acceptor {
                 known_ballot,
             } => self
                 .store
-                .update_for_proposal(&key, purge_floor, |stored_cell, next| {
-                    match cell::promise(stored_cell, ballot, next.highest_purged_timestamp) {
+                .update_for_proposal(&key, purge_floor, |stored_cell, next_version| {
+                    match cell::promise(stored_cell, ballot, next_version.highest_purged_timestamp)
+                    {
                         Ok(object) => {
                             let (promised_ballot, accepted_ballot) = cell::ballots(Some(&object));
                             assert!(
@@ -182,7 +183,9 @@ impl Acceptor {
                             };
                             Decision::Store(Arc::new(object), response)
                         }
-                        Err(stamp) => Decision::Keep(StrongResponse::Rejected(stamp)),
+                        Err(stamp_to_exceed) => {
+                            Decision::Keep(StrongResponse::Rejected(stamp_to_exceed))
+                        }
                     }
                 }),
             PaxosStep::Accept(proposal) => {
@@ -190,7 +193,9 @@ impl Acceptor {
                     .update_for_proposal(&key, purge_floor, |stored_cell, _| {
                         match cell::accept(stored_cell, &proposal) {
                             Ok(()) => Decision::Store(Arc::new(proposal), StrongResponse::Accepted),
-                            Err(stamp) => Decision::Keep(StrongResponse::Rejected(stamp)),
+                            Err(stamp_to_exceed) => {
+                                Decision::Keep(StrongResponse::Rejected(stamp_to_exceed))
+                            }
                         }
                     })
             }

@@ -132,11 +132,11 @@ async fn send_batch(
 
     // Split the requests for each owner into messages. Each tuple describes one message: its size
     // in bytes, and the indexes of its requests in `requests`.
-    let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
+    let mut messages_by_owner: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
     for (index, request) in requests.iter().enumerate() {
         let request_bytes = request.body.approx_size();
         for owner in &request.recipients {
-            let owner_messages = messages.entry(*owner).or_default();
+            let owner_messages = messages_by_owner.entry(*owner).or_default();
             match owner_messages.last_mut() {
                 Some((message_bytes, request_indexes))
                     if *message_bytes + request_bytes <= MESSAGE_BYTES_MAX =>
@@ -150,7 +150,7 @@ async fn send_batch(
     }
 
     let mut in_flight = FuturesUnordered::new();
-    for (owner, owner_messages) in messages {
+    for (owner, owner_messages) in messages_by_owner {
         for (_, request_indexes) in owner_messages {
             let paxos_requests = request_indexes
                 .iter()

@@ -11,8 +11,8 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::queue::step::QueueStep;
 use ringfort_runtime::worker;
 
-/// How long a release is retried while there is no majority. After that, the job stays leased until
-/// its lease expires.
+/// How long a release is retried while no majority of the key's replicas is reachable. After that,
+/// the job stays leased until its lease expires.
 const RETRY_BUDGET: Duration = Duration::from_secs(600);
 
 /// Proposes `release_step` in the background. The step releases the lease, or cancels the worker's
@@ -23,9 +23,10 @@ pub(super) fn release_in_background(strong: &Arc<Strong>, key: &IndexKey, releas
     worker::spawn("orphaned job", async move {
         let started_at = MonotonicTime::now();
         while started_at.elapsed() < RETRY_BUDGET {
-            // Submit the release even while there is no majority, so that it is queued for the
-            // key's first successful proposal. Otherwise another request could run first, find the
-            // lease expired, and treat the job as timed out.
+            // Submit the release even while no majority is reachable. The release then waits in the
+            // key's queue of pending operations, and is part of the first Paxos proposal that
+            // succeeds. Otherwise another request could run first, find the lease expired, and
+            // treat the job as timed out.
             let attempt_started_at = MonotonicTime::now();
             if strong
                 .apply_queue_step(&key, release_step.clone())

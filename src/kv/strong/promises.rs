@@ -23,9 +23,9 @@ const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// An encoded copy of the key's Paxos state, and the copy's expiry time. `None` if this node is
-    /// a replica of the key, because the local store then has fresher state, including other nodes'
-    /// proposals.
+    /// An encoded copy of the key's cell (its Paxos state), and the copy's expiry time. `None` if
+    /// this node is an owner of the key. The local store then has fresher state, which includes
+    /// other nodes' proposals.
     pub(super) cell: Option<(Vec<u8>, MonotonicTime)>,
 }
 

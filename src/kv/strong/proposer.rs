@@ -95,8 +95,8 @@ pub(super) enum RequestResult {
 struct ProposalState {
     /// The version of the partition's owner assignment.
     epoch: u64,
-    /// The generation number of the partition's tombstone purges when the proposal began. An owner
-    /// with a higher number refuses the proposal.
+    /// The partition's purge floor when the proposal began. The floor is a counter that rises when
+    /// tombstones are purged. An owner with a higher floor refuses the proposal.
     purge_floor: u64,
     /// This node's copy of the key's Paxos state (cell). `None` if that copy has no accepted
     /// proposal.
@@ -113,11 +113,13 @@ struct ProposalState {
     promise: Option<CachedPromise>,
 }
 
+/// The task that holds one key's waiting requests and runs their proposals.
 struct KeyQueue {
     strong: Arc<Strong>,
     key: IndexKey,
     state_machine: Proposer<Ticket>,
     mailbox: mpsc::Receiver<ProposerMessage>,
+    /// The sending end of `mailbox`, through which the owners' votes come back.
     reply_to: mpsc::Sender<ProposerMessage>,
     proposal: ProposalState,
     /// Whether the state machine is waiting for the next proposal to start.
@@ -383,7 +385,7 @@ impl KeyQueue {
         let local_cell = store.read_newest(&self.key).ok().flatten();
         let (promised_ballot, accepted_ballot) = cell::ballots(local_cell.as_deref());
         let actor = store.actor();
-        let expiry_clock = mint::current_dedup_clock();
+        let dedup_clock = mint::current_dedup_clock();
 
         let params = ProposalParams {
             last_chosen_cell: self.take_promised_cell(
@@ -405,7 +407,7 @@ impl KeyQueue {
                 .max(Some(promised_ballot.stamp))
                 .max(view.state.timestamp_floor(self.key.bucket())),
             retention: DedupRetention {
-                clock: expiry_clock,
+                clock: dedup_clock,
                 proposal_ms: 2 * time::millis(OPERATION_BUDGET),
                 idempotency_key_ms: time::millis(IDEMPOTENCY_KEY_TTL),
             },
@@ -417,9 +419,9 @@ impl KeyQueue {
         } else {
             local_cell
         };
-        // Use the reading of `expiry_clock` as the start time. The state machine computes later
-        // readings of that clock by adding the time since the start.
-        let started_at = MonotonicTime::from_millis(expiry_clock.now_ms);
+        // Take the start time from `dedup_clock`, because the state machine derives later readings
+        // of that clock by adding the time since the start.
+        let started_at = MonotonicTime::from_millis(dedup_clock.now_ms);
         self.proposal = ProposalState {
             epoch,
             purge_floor,
@@ -470,7 +472,7 @@ impl KeyQueue {
         &self,
         owners: &Owners,
         ballot: Ballot,
-        proposal: &Object,
+        proposed_cell: &Object,
     ) -> Option<CachedPromise> {
         let ProposalState {
             epoch,
@@ -480,7 +482,7 @@ impl KeyQueue {
         } = self.proposal;
         // A finished job's key is never written again, so caching its promise would only evict
         // other keys.
-        if is_ungrouped_job && cell::value(proposal).is_none() {
+        if is_ungrouped_job && cell::value(proposed_cell).is_none() {
             return None;
         }
 
@@ -490,7 +492,7 @@ impl KeyQueue {
         // copy is rejected, its retry needs those records to rule out that it took effect.
         let cell = (!is_local_node_owner).then(|| {
             (
-                proposal.encode(&self.key),
+                proposed_cell.encode(&self.key),
                 MonotonicTime::now() + OPERATION_BUDGET,
             )
         });

@@ -23,7 +23,7 @@ use tokio_rustls::server::TlsStream;
 use crate::peer::count::TransportEvent;
 use crate::peer::crash_sender::CrashReportReceiver;
 use crate::peer::guest::GuestConnection;
-use crate::peer::serve::AdmittedLane;
+use crate::peer::serve::AdmittedConnection;
 use crate::peer::stream::{Disconnect, FramedStream};
 use crate::peer::twins::{DuplicateNode, SeenAddress};
 use crate::peer::{Shared, stream};
@@ -223,7 +223,7 @@ async fn handle_connection(
 enum AdmittedCaller {
     Guest(GuestConnection),
     CrashSender(CrashReportReceiver),
-    Peer(AdmittedLane),
+    Peer(AdmittedConnection),
 }
 
 /// A TLS connection whose first message, the Hello, has not been handled yet.
@@ -528,9 +528,13 @@ impl Admission {
             Self::CrashSender(node) => {
                 AdmittedCaller::CrashSender(CrashReportReceiver::new(caller.stream, node))
             }
-            Self::Peer(peer, lane, incarnation) => {
-                AdmittedCaller::Peer(AdmittedLane::new(shared, peer, lane, incarnation, caller))
-            }
+            Self::Peer(peer, lane, incarnation) => AdmittedCaller::Peer(AdmittedConnection::new(
+                shared,
+                peer,
+                lane,
+                incarnation,
+                caller,
+            )),
         }
     }
 }

@@ -11,9 +11,9 @@ use crate::peer::{CallError, Peer};
 use crate::wire::Lane;
 use ringfort_base::time;
 
-/// A call on the bulk lane (the channel for large transfers) has its timeout extended in steps of
-/// this length. Each extension requires that a long frame, one that takes several socket reads,
-/// made progress within the same length of time.
+/// The step by which a call's timeout is extended on the bulk lane (the connection for large
+/// transfers). The timeout is extended only if a long frame made progress within the last
+/// `TIMEOUT_EXTENSION`. A frame is long if receiving it takes several socket reads.
 const TIMEOUT_EXTENSION: Duration = Duration::from_millis(1500);
 /// The limit on the sum of a call's extensions. This is ample: four concurrent partition transfers
 /// on a 1 Mbit/s link need about a seventh of this time to send one batch each.

@@ -1,7 +1,7 @@
 //! Sends and receives crash reports between nodes. A *crash sender* is a process that delivers one
 //! report to a peer without opening the node's data store. It authenticates with the node's
-//! certificate. Unlike a normal peer connection, its connection does not announce a new run of the
-//! node, and carries only the report.
+//! certificate. Its connection carries only the report, and the peer does not take it as a sign
+//! that the node has started again.
 
 use std::io;
 use std::panic::AssertUnwindSafe;

@@ -94,12 +94,12 @@ pub(super) enum DialError {
     /// later.
     #[error("{0} is an earlier life of it")]
     EarlierIncarnation(SocketAddr),
-    /// A test or fault injection has cut the lane.
+    /// A test or fault injection has disabled the lane, to simulate a network failure.
     #[error("cut")]
     Cut,
 }
 
-/// Keeps a lane connected until the peer is forgotten or the transport stops.
+/// Keeps a lane connected until the peer is removed from the transport, or the transport stops.
 pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
     let outgoing_lane = peer.outbound.for_lane(lane);
     let mut backoff = Backoff::new(REDIAL_DELAY_MIN, REDIAL_DELAY_MAX);

@@ -50,7 +50,7 @@ impl GuestConnection {
             shared
                 .counters
                 .add(TransportEvent::JoinOrCrashReportOverLimit);
-            let _ignored = self
+            let _decline_result = self
                 .stream
                 .decline_request(frame.request_id, NoResponseReason::Busy)
                 .await;
@@ -82,7 +82,7 @@ impl GuestConnection {
         // its side.
         drop(join_permit);
         if send_result.is_ok() {
-            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
+            let _close_result = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
         }
     }
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 /// The number of round-trip samples from which the median is computed. A sample is taken every half
 /// second, so these samples span ten seconds. Brief congestion therefore does not move the median.
-const MEDIAN_SAMPLES: usize = 20;
-/// The capacity of `RoundTrips::history`, which is checked for late pings: one minute of samples.
-const HISTORY_SAMPLES: usize = 120;
+const MEDIAN_WINDOW_LEN: usize = 20;
+/// The number of round-trip samples in which late pings are counted. They span one minute.
+const HISTORY_LEN: usize = 120;
 /// A ping is late if it takes this much longer than the fastest ping. The margin is just below 200
 /// ms, TCP's shortest retransmission timeout, so a retransmitted ping counts as late.
 const LATE_PING_MARGIN: Duration = Duration::from_millis(180);
@@ -27,7 +27,7 @@ pub(super) struct RoundTrips {
     unanswered_pings: VecDeque<Instant>,
     /// The latest round-trip times of the current connection.
     recent_samples: VecDeque<Duration>,
-    /// The last `HISTORY_SAMPLES` round-trip times. Unlike `recent_samples`, they survive a
+    /// The last `HISTORY_LEN` round-trip times. Unlike `recent_samples`, they survive a
     /// reconnect. Packet loss often breaks the connection, so clearing this history at each
     /// reconnect would hide the loss.
     history: VecDeque<Duration>,
@@ -57,7 +57,7 @@ impl RoundTrips {
     pub(super) fn record_ping(&mut self, now: Instant) {
         // This bound is never reached in practice, because the connection times out before that
         // many pings go unanswered.
-        if self.unanswered_pings.len() < MEDIAN_SAMPLES {
+        if self.unanswered_pings.len() < MEDIAN_WINDOW_LEN {
             self.unanswered_pings.push_back(now);
         }
     }
@@ -68,13 +68,13 @@ impl RoundTrips {
             return;
         };
 
-        if self.recent_samples.len() >= MEDIAN_SAMPLES {
+        if self.recent_samples.len() >= MEDIAN_WINDOW_LEN {
             self.recent_samples.pop_front();
         }
         self.recent_samples
             .push_back(now.saturating_duration_since(sent_at));
 
-        if self.history.len() >= HISTORY_SAMPLES {
+        if self.history.len() >= HISTORY_LEN {
             self.history.pop_front();
         }
         self.history.extend(self.recent_samples.back());
@@ -85,7 +85,7 @@ impl RoundTrips {
         let mut sorted_samples: Vec<Duration> = self.recent_samples.iter().copied().collect();
         sorted_samples.sort_unstable();
 
-        if sorted_samples.len() < MEDIAN_SAMPLES / 2 {
+        if sorted_samples.len() < MEDIAN_WINDOW_LEN / 2 {
             return None;
         }
         sorted_samples.get(sorted_samples.len() / 2).copied()
@@ -96,7 +96,7 @@ impl RoundTrips {
 mod tests {
     use std::time::Duration;
 
-    use super::{MEDIAN_SAMPLES, PingCounts, RoundTrips};
+    use super::{MEDIAN_WINDOW_LEN, PingCounts, RoundTrips};
     use ringfort_base::time;
 
     #[test]
@@ -131,16 +131,16 @@ mod tests {
         for round_trip_ms in [3, 900]
             .into_iter()
             .cycle()
-            .take(MEDIAN_SAMPLES / 2 - 1)
+            .take(MEDIAN_WINDOW_LEN / 2 - 1)
             .chain([3])
         {
             record_round_trip(&mut round_trips, round_trip_ms);
         }
         record_round_trip(&mut round_trips, 3);
         assert_eq!(round_trips.median(), Some(Duration::from_millis(3)));
-        (0..MEDIAN_SAMPLES).for_each(|_| record_round_trip(&mut round_trips, 400));
+        (0..MEDIAN_WINDOW_LEN).for_each(|_| record_round_trip(&mut round_trips, 400));
         assert_eq!(round_trips.median(), Some(Duration::from_millis(400)));
-        assert_eq!(round_trips.recent_samples.len(), MEDIAN_SAMPLES);
+        assert_eq!(round_trips.recent_samples.len(), MEDIAN_WINDOW_LEN);
         // Pings overlap when the round trip is longer than the ping interval.
         let mut slow_link = RoundTrips::default();
         let start = time::mono();

@@ -29,8 +29,8 @@ use ringfort_base::tick;
 /// The limit on running requests per peer and lane. It is twice the sender's limit on pending
 /// calls, because a request keeps running after its caller has abandoned it.
 pub(crate) const PEER_REQUESTS_MAX: usize = 4096;
-/// The limit on the total size of the running requests per peer and lane. It equals the peer's own
-/// limit on the request bodies that it accepts from its clients at once.
+/// The limit on the total size of the running requests per peer and lane. It equals the limit that
+/// each node applies to its clients' in-flight request bodies.
 const PEER_REQUEST_BYTES_MAX: usize = 96 * 1024 * 1024;
 
 /// The state of one incoming lane of a peer. It outlives the individual connections.
@@ -150,8 +150,8 @@ impl SendQueue for Arc<Connection> {
     }
 }
 
-/// An incoming lane of an authenticated, admitted node.
-pub(super) struct AdmittedLane {
+/// An incoming connection from a peer that has been authenticated and admitted.
+pub(super) struct AdmittedConnection {
     peer: Arc<Peer>,
     lane: Lane,
     incarnation: Option<Incarnation>,
@@ -159,7 +159,7 @@ pub(super) struct AdmittedLane {
     connection: Arc<Connection>,
 }
 
-impl AdmittedLane {
+impl AdmittedConnection {
     /// Registers the connection as the lane's newest, and signals the previous one to close.
     pub(super) fn new(
         shared: &Shared,

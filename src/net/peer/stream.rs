@@ -123,7 +123,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         }
     }
 
-    /// Sends the caller the reason why its request gets no response.
+    /// Sends the peer the reason why its request gets no response.
     pub(super) async fn decline_request(
         &mut self,
         id: u64,
@@ -132,7 +132,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         self.send(FrameKind::NoResponse, id, &reason.encode()).await
     }
 
-    /// Sends a refusal, if the caller is still connected, and closes the connection.
+    /// Sends a refusal, if the peer is still connected, and closes the connection.
     pub(super) async fn refuse_and_close(mut self, refusal: &Refusal) {
         if self
             .send(FrameKind::Refusal, 0, &refusal.encode())
@@ -276,7 +276,8 @@ pub(super) trait SendQueue {
     fn take_batch(&self, batch: &mut Vec<u8>) -> bool;
     /// Whether nothing more will be queued.
     fn is_done(&self) -> bool;
-    /// Wakes [`write_queue`] when the queue becomes non-empty, or when nothing more will be queued.
+    /// The signal on which [`write_queue`] waits. The queue notifies it when it becomes non-empty,
+    /// or when nothing more will be queued.
     fn writer_wakeup(&self) -> &Notify;
 }
 

@@ -240,7 +240,7 @@ impl TestNode {
 
     /// Waits until a failure that contains `text` is reported for the gossip lane to a peer.
     /// `link_index` selects the peer from the list of peers, sorted by id.
-    async fn wait_for_error(&self, link_index: usize, text: &str) {
+    async fn wait_for_gossip_failure(&self, link_index: usize, text: &str) {
         let is_reported = || {
             let links = self.peers.links();
             let failure = links[link_index].lanes[0].last_failure.as_ref();

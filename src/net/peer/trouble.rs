@@ -19,7 +19,8 @@ pub enum ConnectionFailureKind {
     HandshakeTimedOut,
     /// A different node answered at the peer's address, or the presented certificate is invalid.
     WrongIdentity,
-    /// The certificate names this cluster, but its key or its issuer is not trusted.
+    /// The peer's certificate claims membership of this cluster, but its key or its issuer is not
+    /// trusted.
     Untrusted,
     /// The peer is running, but does not know this node as a member. This is normal just after the
     /// peer has started.
@@ -27,7 +28,7 @@ pub enum ConnectionFailureKind {
     /// This machine cannot open more connections.
     LocalConnectionLimit,
     /// The peer's host name could not be resolved.
-    NoSuchName,
+    HostNotFound,
     Other,
 }
 
@@ -72,7 +73,7 @@ impl From<&DialError> for ConnectionFailure {
             DialError::UntrustedKey(_) | DialError::UnknownAuthority(_) => {
                 ConnectionFailureKind::Untrusted
             }
-            DialError::Resolve(_) => ConnectionFailureKind::NoSuchName,
+            DialError::Resolve(_) => ConnectionFailureKind::HostNotFound,
             DialError::Refused(refusal) if refusal.reason == RefusalReason::NotAdmitted => {
                 ConnectionFailureKind::NotAdmitted
             }

@@ -22,6 +22,7 @@ pub(super) struct SendBuffer {
     /// The offset in `bytes` of the oldest queued frame. The bytes before it belong to dropped
     /// frames.
     front_offset: usize,
+    /// The number of queued frames. A message that spans several frames counts as one.
     frame_count: usize,
     bytes_max: usize,
     drops_oldest: bool,

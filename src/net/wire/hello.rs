@@ -8,6 +8,8 @@
 //! Refusal  0 u16 lowest version   2 u16 highest   4 u64 features   12 u8 reason   13 text
 //! ```
 //!
+//! The dialler is the node that opens the connection, and the listener is the node that accepts it.
+//!
 //! The last two fields of a Hello are the sender's [`Incarnation`]. The dialler omits them for a
 //! join request or a crash report. The listener omits them if the dialler has no certificate.
 
@@ -80,7 +82,8 @@ pub enum RefusalReason {
     /// Another machine with the same node id is active.
     DuplicateNodeId,
     Busy,
-    /// The dialler has a certificate but wants to join, or lacks one for any other purpose.
+    /// The dialler asks to join although it has a certificate, or has no certificate although it is
+    /// not asking to join.
     WrongCredentials,
     /// The dialler was permanently removed from the cluster.
     Removed,

@@ -413,20 +413,20 @@ fn negotiation_picks_the_highest_common_version_or_reports_the_mismatch() {
     assert!(message.contains("4 to 5"), "{message}");
     assert!(message.contains("6 to 7"), "{message}");
     assert!(versions(4, 5).negotiate(&versions(2, 3)).is_err());
-    let demanding_versions = Versions {
+    let versions_requiring_features = Versions {
         required_features: 3,
         features: 3,
         ..versions(4, 5)
     };
     assert!(
         versions(4, 5)
-            .negotiate(&demanding_versions)
+            .negotiate(&versions_requiring_features)
             .unwrap_err()
             .to_string()
             .contains("0x2 on this node")
     );
     assert!(
-        demanding_versions
+        versions_requiring_features
             .negotiate(&versions(4, 5))
             .unwrap_err()
             .to_string()

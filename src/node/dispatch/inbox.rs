@@ -184,14 +184,14 @@ impl Inbox for NodeInbox {
     }
 
     fn on_local_removal(&self, reporting_peer: NodeId, reason: &str) {
-        let is_first_refusal = self.node.get().is_some_and(|node| {
+        let is_first_removal_notice = self.node.get().is_some_and(|node| {
             node.control
                 .departure_reason
                 .set(format!("machine {reporting_peer} says: {reason}"))
                 .is_ok()
         });
 
-        if is_first_refusal {
+        if is_first_removal_notice {
             tracing::error!(
                 by = %reporting_peer,
                 why = reason,

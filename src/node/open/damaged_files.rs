@@ -106,14 +106,14 @@ fn record_loss(durability_file: &DurabilityFile, reason: String) -> Result<(), N
     );
 
     durability_file
-        .update(|state| {
-            let earlier_reason = state.loss.take().map(|loss| loss.description);
+        .update(|stored| {
+            let earlier_reason = stored.loss.take().map(|loss| loss.description);
             let all_reasons = match earlier_reason {
                 Some(earlier_reason) if earlier_reason.contains(&reason) => earlier_reason,
                 Some(earlier_reason) => format!("{earlier_reason}; {reason}"),
                 None => reason,
             };
-            state.loss = Some(Loss {
+            stored.loss = Some(Loss {
                 description: all_reasons,
                 has_refill_begun: false,
             });
@@ -125,7 +125,8 @@ fn record_loss(durability_file: &DurabilityFile, reason: String) -> Result<(), N
 }
 
 /// Opens the store. If its journal or index is corrupt, and peers hold replicas of this node's
-/// data, records a data loss and continues with the salvaged data.
+/// data, records a data loss and continues with the salvaged data. `on_poison` creates the callback
+/// that runs if a write or sync of the journal fails.
 pub(crate) fn open_store(
     dir: &DataDir,
     identity: &Identity,

@@ -29,8 +29,8 @@ pub(super) async fn initialize_control_state(
     if let Some(format_level) = FormatLevel::of_release(release::own()).to_stored()
         && is_founding
     {
-        // The command is refused only if this start resumes an interrupted first start of an older
-        // release. The module `migrate` then raises the level later.
+        // The command is refused only if an older release began to found this cluster and was
+        // interrupted. The `migrate` module then raises the format level later.
         match raft_group
             .propose(Command::RaiseFormatLevel(format_level))
             .await

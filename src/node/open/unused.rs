@@ -1,6 +1,6 @@
 //! Lets the node of an unused single-node cluster join another cluster. Such clusters are common:
-//! installing the package starts the service, which founds a cluster before anybody can give the
-//! node a join token. The change of cluster has three steps:
+//! installing Ringfort's system package starts the service, which creates a cluster before anybody
+//! can give the node a join token. The change of cluster has three steps:
 //!
 //! 1. The node sends a join request, and saves its new identity in [`STAGING_DIR`]. If the request
 //!    is refused, nothing changes.

@@ -8,8 +8,9 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// How long the alarm lasts after the operating system has refused to start a thread. New threads
-/// are seldom needed, so a shorter window would clear the alarm between two refusals.
+/// How long the thread-shortage alarm lasts after the operating system has refused to start a
+/// thread. New threads are seldom needed, so a shorter window would clear the alarm between two
+/// refusals.
 const THREAD_REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 /// The window over which scheduling delay and CPU throttling are measured.
 const STARVATION_WINDOW: Duration = Duration::from_secs(10);
@@ -26,9 +27,9 @@ const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(256);
 /// single slow one would determine the percentile.
 const SYNC_COUNT_MIN: u64 = 20;
 /// The interval between samples of the number of major page faults.
-const FAULT_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+const PAGE_FAULT_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// A page fault rate is reported only if it lasts for this many consecutive sample intervals.
-const FAULT_INTERVALS_MIN: usize = 4;
+const PAGE_FAULT_INTERVALS_MIN: usize = 4;
 
 /// Returns the nodes whose clocks are wrong, each with its offset from the median clock.
 /// `offsets_ms` holds how far each node's clock is ahead of the local clock, including 0 for this
@@ -258,19 +259,19 @@ pub struct PageFaults {
 }
 
 impl PageFaults {
-    /// Records the total number of faults. Returns the lowest rate (faults per second) among the
-    /// last `FAULT_INTERVALS_MIN` intervals, or 0 if there are too few samples. Taking the lowest
-    /// rate filters out short bursts, such as the faults while the program loads.
+    /// Records the total number of page faults. Returns the lowest rate (faults per second) among
+    /// the last `PAGE_FAULT_INTERVALS_MIN` intervals, or 0 if there are too few samples. Taking the
+    /// lowest rate filters out short bursts, such as the faults while the program loads.
     pub fn observe(&mut self, now_ms: u64, fault_total: u64) -> u64 {
         if self.samples.back().is_none_or(|(sampled_at_ms, _)| {
-            now_ms.saturating_sub(*sampled_at_ms) >= millis(FAULT_SAMPLE_INTERVAL)
+            now_ms.saturating_sub(*sampled_at_ms) >= millis(PAGE_FAULT_SAMPLE_INTERVAL)
         }) {
             self.samples.push_back((now_ms, fault_total));
         }
-        while self.samples.len() > FAULT_INTERVALS_MIN + 1 {
+        while self.samples.len() > PAGE_FAULT_INTERVALS_MIN + 1 {
             self.samples.pop_front();
         }
-        if self.samples.len() <= FAULT_INTERVALS_MIN {
+        if self.samples.len() <= PAGE_FAULT_INTERVALS_MIN {
             return 0;
         }
 

@@ -224,7 +224,7 @@ fn the_clock_that_differs_from_the_majority_is_skewed_even_if_it_is_the_local_on
 }
 
 #[test]
-fn a_disk_is_slow_if_enough_syncs_have_a_high_99th_percentile() {
+fn a_disk_is_slow_if_there_are_enough_syncs_and_their_p99_is_high() {
     assert_eq!(
         [0, 1, 3, 4, u64::MAX].map(sync_bucket),
         [0, 1, 2, 3, SYNC_BUCKET_COUNT - 1]
@@ -262,30 +262,30 @@ fn a_transfer_is_stalled_while_partitions_left_and_bytes_received_are_unchanged(
 }
 
 #[test]
-fn many_delays_count_as_starvation_and_one_long_pause_does_not() {
-    let percent_and_longest_of = |delays_ms: &[u64]| {
+fn many_scheduling_delays_count_as_cpu_starvation_and_one_long_pause_does_not() {
+    let delay_percent_and_max_ms = |delays_ms: &[u64]| {
         let mut delays = SchedulingDelays::default();
         delays_ms
             .iter()
             .for_each(|delay_ms| delays.observe(250, *delay_ms));
         delays.percent_and_longest_ms()
     };
-    assert_eq!(percent_and_longest_of(&[250; 10]).0, 50);
+    assert_eq!(delay_percent_and_max_ms(&[250; 10]).0, 50);
     assert_eq!(
-        percent_and_longest_of(&[250; 5]).0,
+        delay_percent_and_max_ms(&[250; 5]).0,
         0,
         "too short a time to tell"
     );
-    assert_eq!(percent_and_longest_of(&[0; 40]), (0, 0));
+    assert_eq!(delay_percent_and_max_ms(&[0; 40]), (0, 0));
     let delays_with_one_pause = [vec![0; 30], vec![60_000], vec![0; 5]].concat();
     assert_eq!(
-        percent_and_longest_of(&delays_with_one_pause),
+        delay_percent_and_max_ms(&delays_with_one_pause),
         (10, 60_000),
         "it was stopped once"
     );
     let delays_then_recovery = [vec![5_000; 10], vec![0; 60]].concat();
     assert_eq!(
-        percent_and_longest_of(&delays_then_recovery),
+        delay_percent_and_max_ms(&delays_then_recovery),
         (0, 0),
         "what is over is forgotten"
     );
@@ -346,7 +346,7 @@ fn sustained_page_faults_are_reported_and_a_burst_is_not() {
 }
 
 #[test]
-fn a_new_thread_refusal_is_reported_for_one_minute() {
+fn a_failure_to_start_a_thread_is_reported_for_one_minute() {
     let mut refused_threads = RefusedThreads::default();
     assert_eq!(
         [(1_000, 7), (2_000, 7)]

@@ -30,7 +30,7 @@ impl RepeatCounter {
     }
 
     /// Whether this is the only remaining clone. If so, nothing else can increment the count.
-    pub fn is_final(&self) -> bool {
+    pub fn is_last_clone(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }
 }

@@ -9,9 +9,9 @@ use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::state::Run;
 
-/// Only one run of a source is reported per interval of this length, unless a later run changes
-/// unusually many rows. Without this limit, a source that runs every minute would fill the timeline
-/// (the history of events).
+/// A source gets at most one event per interval of this length, unless a later run changes
+/// unusually many rows. Otherwise a source that runs every minute would fill the timeline (the
+/// history of events).
 const SOURCE_REPORT_INTERVAL_MS: u64 = 3_600_000;
 
 /// The events for the scheduled data changes between two versions of the cluster's metadata.
@@ -110,9 +110,9 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
     }
 }
 
-/// Whether to create an event for `run`. True if it added more than three times as many rows as
-/// each earlier run of the same hour, and likewise for changed or removed rows. So the hour's first
-/// run that affects any row is always reported.
+/// Whether to create an event for `run`. True if its count of added, changed or removed rows
+/// exceeds three times the highest such count among the earlier runs of the same hour. So the
+/// hour's first run that affects any row is always reported.
 fn should_report(run: &Run, earlier_runs: &[Run]) -> bool {
     let row_counters: [fn(&Run) -> u64; 3] = [
         |run| run.counts.added,

@@ -14,7 +14,7 @@ use ringfort_proto::control::members::MemberState;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PresenceChange {
-    /// The machine failed. The text is the cause, as a sentence.
+    /// The machine failed. The string is a sentence that gives the cause.
     Down(String),
     UpAgain,
     /// The machine announced a stop or a restart. The text is a verb phrase such as "announced a

@@ -74,7 +74,7 @@ impl Filter {
 
     /// The Bloom filter bit of the searched log target (a module path), or 0 if the search has no
     /// target. A search can skip each block of lines whose Bloom filter lacks this bit.
-    pub fn target_bits(&self) -> u128 {
+    pub fn target_bloom_bit(&self) -> u128 {
         self.search.target.as_deref().map_or(0, path_bit)
     }
 
@@ -241,12 +241,12 @@ fn word_prefilter(text: &str) -> Result<Option<meta::Regex>, SearchError> {
 fn regex_prefilter(pattern: &str) -> Option<Prefilter> {
     let mut is_after_backslash = false;
     for c in pattern.chars() {
-        let is_unchanged_by_json = match (is_after_backslash, c) {
+        let is_safe_for_prefilter = match (is_after_backslash, c) {
             (true, c) => "dDsSwWbB.-/:()+*?|".contains(c),
             (false, '"' | '[' | '<' | '>' | '&') => false,
             (false, c) => !c.is_control(),
         };
-        if !is_unchanged_by_json {
+        if !is_safe_for_prefilter {
             return None;
         }
         is_after_backslash = !is_after_backslash && c == '\\';

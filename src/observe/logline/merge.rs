@@ -1,6 +1,8 @@
-//! Merges the log lines of several nodes into one page, in causal order. A node may stop its search
-//! early, so the page covers only the time range that every node has searched. Otherwise the cursor
-//! for the next page would skip the lines that were not searched.
+//! Merges the log lines that a search found on several nodes into one page. The lines are sorted by
+//! their hybrid logical clock timestamps, which preserves causal order.
+//!
+//! A node may stop its search early, so the page covers only the time range that every node has
+//! searched. Otherwise the cursor for the next page would skip the lines that were not searched.
 
 use crate::logline::LogRecord;
 use ringfort_base::sort;

@@ -327,10 +327,10 @@ fn pages_of_several_nodes_merge_in_causal_order_without_gaps() {
                 Direction::Forward => (cursor, None),
                 Direction::Backward => (None, cursor),
             };
-            let node_results = (1..=3)
+            let node_pages = (1..=3)
                 .map(|node| search_node(node, after, before, direction, 5.min(limit)))
                 .collect();
-            let page = merge::merge(node_results, direction, limit);
+            let page = merge::merge(node_pages, direction, limit);
             match direction {
                 Direction::Forward => collected_records.extend(page.records),
                 Direction::Backward => drop(collected_records.splice(0..0, page.records)),

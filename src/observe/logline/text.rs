@@ -87,12 +87,12 @@ pub fn escape_multiline(text: &str) -> String {
     escape(text, true)
 }
 
-fn escape(text: &str, keeps_line_breaks: bool) -> String {
+fn escape(text: &str, keeps_newlines_and_tabs: bool) -> String {
     let mut escaped_text = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            '\n' if keeps_line_breaks => escaped_text.push_str("\n    "),
-            '\t' if keeps_line_breaks => escaped_text.push(c),
+            '\n' if keeps_newlines_and_tabs => escaped_text.push_str("\n    "),
+            '\t' if keeps_newlines_and_tabs => escaped_text.push(c),
             c if is_safe_to_display(c) => escaped_text.push(c),
             c => escaped_text.extend(c.escape_default()),
         }

@@ -144,8 +144,8 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
         )
     });
 
-    // Drop the trends that have ended, and those that merely restate a fault. A trend restates a
-    // `Fails` fault if it shows that the same calls fail more often or succeed less often.
+    // Drop the trends that have ended, and those that duplicate a `Fails` fault: a change in the
+    // failures of the same calls, or a fall in their successes.
     let mut trends = trends::find_trends(&traffic.counts);
     trends.retain(|trend| {
         let same_calls_are_failing = symptoms.iter().any(|symptom| {
@@ -261,7 +261,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         | ResourceKind::Site => false,
     };
 
-    // A failing dependency does not explain the caller's failure if the caller kept working for a
+    // A failing dependency does not explain its caller's failure if the caller kept working for a
     // while after the dependency began to fail.
     let last_success_age_s = effect.age_s + effect.uncertainty_s;
     if cause.change == ChangeKind::Fails
@@ -276,9 +276,9 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // The graph is app -> handler -> dependencies. If the handler returns a 5xx status, only the
-    // app's series records a failure, so the handler has no symptom that links the app to a failing
-    // dependency. Therefore treat the handler's dependencies as the app's.
+    // Treat the handler's dependencies as dependencies of the app too. When the handler returns a
+    // 5xx status, the failure is recorded only for the app. The handler then has no symptom, which
+    // would break the chain from the app through the handler to the failing dependency.
     let handler = ResourceKind::Export.named(HTTP_HANDLER_EXPORT);
     let is_dependency = dependencies
         .dependencies_of(&effect_component)
@@ -423,7 +423,8 @@ impl SymptomGroup {
         }
 
         // If only rates have changed, a related trend may be the cause, so suspect its resources
-        // too. The exception is a falling rate downstream of `lead`, which can only be an effect.
+        // too. Skip a falling rate at a later processing stage than `lead`, because it can only be
+        // an effect.
         if !self.has_fault() {
             let possible_origins = self.related.iter().filter(|trend| {
                 !trend.is_fall() || trend.series.processing_stage() <= series.processing_stage()
@@ -438,9 +439,9 @@ impl SymptomGroup {
         if other.lead.change == ChangeKind::Fails
             || (other.has_fault() && other_series.kind == SeriesKind::Server)
         {
-            // `other` is about failing calls, or about a fault that involves an external server.
-            // Merge it only if the two leads have the same error code and client, or began together
-            // in the same component.
+            // `other` has a `Fails` fault as its lead, or has a fault and is led by an external
+            // server. Merge such a group only if the two leads have the same error code and client
+            // token, or began together in the same component.
             let has_same_error_code = lead_series.is_error_code()
                 && lead_series.is_client_request()
                 && lead_series.result == other_series.result;

@@ -1,6 +1,6 @@
 //! The dependency graph of a cluster's components, used to trace failures to their cause. Nodes
-//! exchange the graph as JSON. One kind of component is the export, a function of the deployed app.
-//! The graph has these edges:
+//! exchange the graph as JSON. An *export* is a function that the deployed app exports. The graph
+//! has these edges:
 //!
 //! - The app uses the export that handles HTTP requests.
 //! - An export uses external servers, stored objects, buckets and documents.
@@ -117,9 +117,9 @@ impl Dependencies {
             .any(|(dependent, dependency)| dependent == component || dependency == component)
     }
 
-    /// Returns `component` and all its direct and indirect dependencies. The search does not go
-    /// from a queue to its worker, because enqueuing a job does not wait for the worker. Queues
-    /// have the kind `Bucket` in this graph.
+    /// Returns `component` and all its direct and indirect dependencies. The search stops at
+    /// queues, which have the kind `Bucket` in this graph. A queue's worker is not followed,
+    /// because enqueuing a job does not wait for the worker.
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
         let mut reachable = BTreeSet::new();
         let mut pending = vec![component];

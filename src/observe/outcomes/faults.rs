@@ -1,6 +1,6 @@
 //! Finds faults: calls that fail or have slowed down. Failures of frequent calls are detected
-//! within half a minute. Detecting a change in the failure rate takes longer, because it needs a
-//! baseline. The module `shift` finds such changes.
+//! within half a minute. The module `shift` finds changes in a failure rate, which takes longer
+//! because it needs a baseline.
 //!
 //! A step is one sampling interval of ten seconds. A `Period` holds the call totals of one step, or
 //! of several steps for older data. A run (`FaultRun`) is a sequence of periods that show the same
@@ -46,9 +46,9 @@ const SLOWDOWN_S_MIN: u64 = 50;
 /// The minimum number of slow periods for a slowdown to be certain (see [`Faults::certain`]). The
 /// baseline duration is averaged over up to ten times as many periods.
 const SLOW_PERIODS_MIN: usize = 3;
-/// If there is no baseline, calls count as slow if their mean duration is at least this long. They
-/// go into `Faults::possible`, because they may explain why their callers time out.
-const ALWAYS_SLOW_MS: f64 = 1000.0;
+/// The mean duration from which calls count as slow if they have no baseline. Such calls go into
+/// `Faults::possible`, because they may explain why their callers time out.
+const SLOW_WITHOUT_BASELINE_MS: f64 = 1000.0;
 
 #[derive(Debug, Default)]
 pub struct Faults {
@@ -77,13 +77,16 @@ pub fn find_faults(traffic: &Traffic) -> Faults {
             .filter(|series| series.measure == Measure::Count),
     );
     let mut faults = Faults::default();
-    for result_series in counter_series.chunk_by(|left, right| left.counts_same_calls_as(right)) {
-        let Some(first_series) = result_series.first() else {
+    for series_per_result in counter_series.chunk_by(|left, right| left.counts_same_calls_as(right))
+    {
+        let Some(first_series) = series_per_result.first() else {
             continue;
         };
-        faults
-            .certain
-            .extend(find_failure(traffic, result_series, &Series::is_failure));
+        faults.certain.extend(find_failure(
+            traffic,
+            series_per_result,
+            &Series::is_failure,
+        ));
 
         if first_series.is_sent_by_app() || first_series.kind == SeriesKind::Server {
             let is_routine_failure = |series: &Series| {
@@ -93,13 +96,15 @@ pub fn find_faults(traffic: &Traffic) -> Faults {
                         ResultCategory::Failed | ResultCategory::NotFound
                     )
             };
-            faults
-                .possible
-                .extend(find_failure(traffic, result_series, &is_routine_failure));
+            faults.possible.extend(find_failure(
+                traffic,
+                series_per_result,
+                &is_routine_failure,
+            ));
         }
 
-        // Check only these kinds of call for slowdowns. The duration of any other request depends
-        // on its size or includes a wait.
+        // Check only these kinds of call for slowdowns. Any other request takes longer if it is
+        // larger, or includes a wait, so its duration is no sign of a fault.
         let is_duration_checked = first_series.kind.belongs_to_app()
             || first_series.is_sent_by_app()
             || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS]
@@ -116,14 +121,14 @@ pub fn find_faults(traffic: &Traffic) -> Faults {
     faults
 }
 
-/// Finds an ongoing failure. `result_series` are the series that count the same calls, one series
-/// per result. `is_failure` selects the results that count as failures.
+/// Finds an ongoing failure. `series_per_result` counts one kind of call, with one series for each
+/// result. `is_failure` selects the results that count as failures.
 fn find_failure(
     traffic: &Traffic,
-    result_series: &[&Series],
+    series_per_result: &[&Series],
     is_failure: &dyn Fn(&Series) -> bool,
 ) -> Option<Trend> {
-    let representative_series = result_series.iter().find(|series| is_failure(series))?;
+    let representative_series = series_per_result.iter().find(|series| is_failure(series))?;
     let mut periods = traffic.periods_with_failures(
         &|other| other.counts_same_calls_as(representative_series),
         is_failure,
@@ -134,7 +139,7 @@ fn find_failure(
     // only the latest burst of such requests. Otherwise occasional typos would add up to one long
     // fault.
     if representative_series.is_client_request()
-        && result_series.iter().all(|series| is_failure(series))
+        && series_per_result.iter().all(|series| is_failure(series))
     {
         let burst = periods
             .chunk_by(|newer, older| older.age_s <= newer.start_age_s() + REQUEST_PAUSE_S_MAX)
@@ -155,11 +160,11 @@ fn find_failure(
     let Period {
         calls, failures, ..
     } = run.total;
-    let is_frequent = failures >= FAILURES_MIN && run.faulty_period_count >= 2;
+    let has_enough_failures = failures >= FAILURES_MIN && run.faulty_period_count >= 2;
     let is_mostly_failing = !representative_series.is_client_request()
         && run.faulty_period_count >= 3
         && run.total.failed_share() > 0.7;
-    if !is_frequent && !is_mostly_failing {
+    if !has_enough_failures && !is_mostly_failing {
         return None;
     }
 
@@ -173,7 +178,7 @@ fn find_failure(
         .start_age_s();
     let calls_within =
         |series: &Series, span_s| traffic.total(&|other| other == series, span_s).calls;
-    let failure_series = result_series.iter().filter(|series| is_failure(series));
+    let failure_series = series_per_result.iter().filter(|series| is_failure(series));
     let series = failure_series.max_by(|left, right| {
         calls_within(left, recent_span_s).total_cmp(&calls_within(right, recent_span_s))
     })?;
@@ -243,8 +248,8 @@ fn find_failure_run(periods: &[Period]) -> Option<FaultRun> {
     let (last_failure_index, _) = failing_periods().next()?;
     let (third_last_failure_index, _) = failing_periods().take(3).last()?;
 
-    // Estimate the failure share only around the latest failures. Including the successes before or
-    // after them would lower the estimate, and a fault that has ended would then seem ongoing.
+    // Estimate the failure share only from the periods around the latest failures. Successes before
+    // or after them would lower the estimate, and a fault that has ended would then seem ongoing.
     let total_around_failures: Period = periods
         .get(last_failure_index..=third_last_failure_index.min(last_failure_index + 30))?
         .iter()
@@ -259,14 +264,14 @@ fn find_failure_run(periods: &[Period]) -> Option<FaultRun> {
     // Find the start of the run with a cumulative sum (CUSUM), going back in time. Each period adds
     // its failures and subtracts a quarter of the failures expected at `failed_share`. Faulty
     // periods raise the sum and healthy ones lower it, so the run starts where the sum peaks.
-    let mut surplus_sum = 0.0;
+    let mut excess_failure_sum = 0.0;
     let mut peak = (0.0, None);
     let mut last_good_age_s = periods.last()?.start_age_s() + DEFAULT_ONSET_UNCERTAINTY_S;
     for (index, period) in periods.iter().enumerate() {
-        surplus_sum += period.failures - period.calls * failed_share / 4.0;
-        if surplus_sum > peak.0 {
-            peak = (surplus_sum, Some(index));
-        } else if peak.0 - surplus_sum >= EXPECTED_FAILURES_TO_END / 4.0 {
+        excess_failure_sum += period.failures - period.calls * failed_share / 4.0;
+        if excess_failure_sum > peak.0 {
+            peak = (excess_failure_sum, Some(index));
+        } else if peak.0 - excess_failure_sum >= EXPECTED_FAILURES_TO_END / 4.0 {
             last_good_age_s = period.start_age_s();
             break;
         }
@@ -281,8 +286,8 @@ fn find_failure_run(periods: &[Period]) -> Option<FaultRun> {
         last_good_age_s = period_before.start_age_s();
     }
 
-    // If a run of at least four periods has successes only in its first period, they came before
-    // the outage. Drop them, so that the reported failure share is 100 %.
+    // If a run of at least four periods has successes only in its oldest period, they preceded the
+    // outage. Do not count them, so that the reported failure share is 100 %.
     let mut total: Period = run.iter().sum();
     if run.len() > 3
         && run
@@ -360,7 +365,7 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         .filter(|period| period.failed_share() < FAILED_SHARE_MIN)
         .take(10 * SLOW_PERIODS_MIN);
     let Some(baseline_mean_ms) = baseline.sum::<Period>().mean_duration_ms() else {
-        return (slow_mean_ms >= ALWAYS_SLOW_MS).then(|| {
+        return (slow_mean_ms >= SLOW_WITHOUT_BASELINE_MS).then(|| {
             (
                 run.to_trend(&series, ChangeKind::Slowed, format!("{text}.")),
                 false,

@@ -151,9 +151,9 @@ impl History {
             .binary_search_by(|(existing, ..)| existing.cmp(series))
     }
 
-    /// Returns whether there is room for another series. Evicts a rarely used series if necessary.
-    /// A regularly used series is not evicted even if its requests have stopped, because that stop
-    /// may be the very problem to report.
+    /// Returns whether there is room for another series, evicting a rarely used series if
+    /// necessary. A regularly used series is never evicted, even if its requests have stopped,
+    /// because the missing requests may be a problem that must be reported.
     fn make_room(&mut self) -> bool {
         if self.series.len() < SERIES_MAX {
             return true;
@@ -296,11 +296,11 @@ impl MergedHistory {
 
         let steps_in_newest_slot = self.step % steps_per_slot + 1;
         let values = means.iter().copied().chain(std::iter::repeat(0.0));
-        let slots = (0..)
+        let slots_with_uptime = (0..)
             .zip(uptime)
             .zip(values)
             .filter(|((_, uptime), _)| **uptime > 0.0);
-        let slots: Vec<(u64, f64)> = slots
+        let ages_and_values: Vec<(u64, f64)> = slots_with_uptime
             .filter_map(|((index, _), value)| {
                 Some((
                     (index * steps_per_slot + steps_in_newest_slot).checked_sub(*steps_per_slot)?,
@@ -314,7 +314,10 @@ impl MergedHistory {
             span_s: slots_per_point as u64 * steps_per_slot * STEP_S,
             value: slots.iter().map(|(_, value)| value).sum::<f64>() / slots_per_point as f64,
         };
-        slots.chunks_exact(slots_per_point).map(to_point).collect()
+        ages_and_values
+            .chunks_exact(slots_per_point)
+            .map(to_point)
+            .collect()
     }
 
     /// The whole history of a series, newest first. Each point comes from the finest tier that

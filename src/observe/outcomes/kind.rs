@@ -20,9 +20,11 @@ pub enum SeriesKind {
     /// A function that the deployed app exports, such as its HTTP handler.
     Export,
     Queue,
+    /// A bucket of named locks.
     Register,
     /// An external server that the deployed app calls.
     Server,
+    /// A feed that delivers the changes of buckets to an external system.
     Sink,
     Source,
     Task,

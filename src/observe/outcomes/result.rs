@@ -1,5 +1,6 @@
-//! The results by which outcomes are counted. Their names are stored in histories and appear in the
-//! API and in `/metrics`, so they must not change.
+//! Defines the `result` label of a metric series, such as `ok` or `no_quorum`. The label's values
+//! are stored in the metric history and appear in the API and in `/metrics`, so they must not
+//! change.
 
 use std::cmp::Ordering;
 
@@ -28,7 +29,8 @@ ringfort_base::api_enum! {
         /// The app refused a visitor (a caller who is not signed in) for bad input or an exceeded
         /// limit. Anybody can cause this result, so it is never reported as a trend or fault.
         VisitorRefused = "visitor_refused",
-        /// The history had no room for the outcome's own series.
+        /// Labels the catch-all series, which counts an event if the metric history has no room for
+        /// another series.
         Uncounted = "uncounted",
 
         // Jobs, deliveries and the app's code.
@@ -43,7 +45,7 @@ ringfort_base::api_enum! {
         Removed = "removed",
         Unchanged = "unchanged",
 
-        // The ids that a register grants.
+        // Granted locks: the lock was free, or was taken over from an unresponsive holder.
         Free = "free",
         TakenOver = "taken_over",
 

@@ -4,8 +4,9 @@
 //! day.
 //!
 //! A step is one sampling interval of ten seconds. The history has three tiers (0 to 2), whose time
-//! slots span one step, five minutes and one hour. A point is the mean of one or more slots. A
-//! split is a candidate start of a shift: it divides the points into older and newer ones.
+//! slots span one step, five minutes and one hour. A point is the mean of one or more slots, and
+//! lists of points are sorted newest first. A split is a candidate start of a shift: it divides the
+//! points into older and newer ones.
 
 use super::Measure;
 use super::history::{MergedHistory, Point, STEP_S, SlotMeans, mean};
@@ -34,8 +35,8 @@ const G_TEST_PERIODIC_MIN: f64 = 12.0;
 /// The maximum number of points before a shift that form its baseline.
 const BASELINE_POINTS_MAX: usize = 30;
 
-/// Limits how long a shift is reported before it counts as the new normal. The limit is this
-/// multiple of the series' time in use before the shift: after one day of use, five days.
+/// A shift stops being reported once it has lasted this many times as long as the series was in use
+/// before it. For example, a shift after one day of use is reported for five days.
 const NEW_NORMAL_FACTOR: u64 = 5;
 
 /// One resolution at which a series is examined. Several are needed, because rare events are
@@ -322,10 +323,10 @@ impl ShiftDetector<'_> {
         let hourly_points = self.points(2, 1);
         let is_yesterday_comparable = points_around(&five_minute_points, DAY_S + shift.age_s)
             .any(|point| shift.resembles_baseline(point));
-        // Days before yesterday have only hourly means, which dilute a short shift. Passing
-        // `HOUR_S` makes `recurs_in` lower its threshold to allow for that, but a match is then
-        // weak evidence. So pass it only if yesterday is not comparable (a Sunday, say). Otherwise
-        // apply the stricter five-minute threshold to the hourly points too.
+        // Choose the slot length that `recurs_in` assumes for the hourly points, the only data for
+        // days before yesterday. Hourly means dilute a short shift, and `HOUR_S` lowers the
+        // threshold to allow for that. But a match at that threshold is weak evidence, so use it
+        // only if yesterday is not comparable (for example, a Sunday).
         let assumed_slot_s = if is_yesterday_comparable {
             FIVE_MINUTES_S
         } else {
@@ -469,6 +470,7 @@ impl Shift {
     }
 
     /// Whether the series had the same shift at the same time of day, `days_ago` days earlier.
+    /// `slot_s` is the assumed length of a slot. A longer slot lowers the threshold for a match.
     fn recurs_in(&self, points: &[Point], days_ago: u64, slot_s: u64) -> bool {
         let has_new_value = |point: &Point| {
             self.fraction_of_shift(point.value) >= 0.45 * visible_fraction(self.age_s, slot_s)

@@ -120,7 +120,7 @@ fn devices_that_move_to_another_machine_are_not_reported() {
 
 #[test]
 fn a_high_failure_share_is_reported_without_a_baseline_and_a_lower_one_is_not() {
-    let samples_at = |failed_count| {
+    let samples_with_failures = |failed_count| {
         move |_| {
             vec![
                 (reads(SeriesResult::Ok), 25),
@@ -130,8 +130,11 @@ fn a_high_failure_share_is_reported_without_a_baseline_and_a_lower_one_is_not() 
     };
     let expected_text =
         "Reads in bucket `b` by fleet `m` fail their condition (412): 450 a minute, 75 % of all.";
-    assert_eq!(simulated_trends(12, samples_at(75)), [expected_text]);
-    assert_eq!(simulated_trends(100, samples_at(25)), [""; 0]);
+    assert_eq!(
+        simulated_trends(12, samples_with_failures(75)),
+        [expected_text]
+    );
+    assert_eq!(simulated_trends(100, samples_with_failures(25)), [""; 0]);
 }
 
 #[test]

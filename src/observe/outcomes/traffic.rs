@@ -12,8 +12,8 @@ pub struct Traffic {
     pub counts: MergedHistory,
     /// The summed durations of each series, in milliseconds.
     pub durations: MergedHistory,
-    /// The number of past seconds for which all machines have recorded durations. The counts may
-    /// reach back further, because older releases recorded no durations.
+    /// How many seconds into the past all machines have recorded durations. The counts may reach
+    /// back further, because older releases recorded no durations.
     pub durations_covered_s: u64,
 }
 
@@ -71,8 +71,8 @@ impl Traffic {
             .points_of_all_tiers(&sum_series(&self.counts, &|series| {
                 is_selected(series) && is_failure(series)
             }));
-        // Read the durations with the time slots of `self.counts`, so that the three lists of
-        // points line up.
+        // `self.counts` is used deliberately: splitting the durations into its time slots makes the
+        // three lists of points line up.
         let duration_points = self
             .counts
             .points_of_all_tiers(&sum_series(&self.durations, &is_selected));

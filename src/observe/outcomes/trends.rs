@@ -1,6 +1,8 @@
 //! Finds trends: the lasting changes in request outcomes that matter to support staff. Each trend
-//! is described in a sentence. Improvements, such as fewer failures, are omitted. A step is one
-//! sampling interval of ten seconds.
+//! is described in a sentence. Improvements, such as fewer failures, are omitted.
+//!
+//! A series is the history of one counter or gauge. Its "object" is the component that it concerns,
+//! such as a bucket. A step is one sampling interval of ten seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +17,11 @@ use ringfort_proto::resource::{CallerLabel, Resource};
 /// mean that this device was switched off.
 const MONITORED_TOKENS_MAX: usize = 3;
 
-/// The minimum number of failures for `find_flood` to report a high failure share.
-const FLOOD_FAILURES_MIN: f64 = 20.0;
-/// Like `FLOOD_FAILURES_MIN`, for misses (requests for items that do not exist). It is higher,
+/// A high share of failures is reported only if it comprises at least this many failures.
+const HIGH_SHARE_FAILURES_MIN: f64 = 20.0;
+/// Like `HIGH_SHARE_FAILURES_MIN`, for misses (requests for items that do not exist). It is higher,
 /// because misses are often normal.
-const FLOOD_MISSES_MIN: f64 = 60.0;
+const HIGH_SHARE_MISSES_MIN: f64 = 60.0;
 
 ringfort_base::api_enum! {
     pub enum ChangeKind {
@@ -54,8 +56,9 @@ pub fn find_trends(history: &MergedHistory) -> Vec<Trend> {
         .collect();
     trends.extend(trends_across_callers(history, &trends));
 
-    // Report a new series of successes only if it may have replaced a fallen series with the same
-    // activity and component. That happens, for example, when redirects get a new target.
+    // Report a new series of successes only if another series with the same activity and object has
+    // fallen, because the new one may have replaced it. That happens, for example, when redirects
+    // get a new target.
     let fallen_series: Vec<Series> = trends
         .iter()
         .filter(|trend| trend.is_fall())
@@ -91,10 +94,10 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
             .filter(|(other, _)| other.counts_same_calls_as(series))
             .map(|(_, means)| means),
     );
-    let tokens: BTreeSet<&str> = series_of_same_object()
+    let callers: BTreeSet<&str> = series_of_same_object()
         .map(|(other, _)| other.token.as_str())
         .collect();
-    let is_one_of_many_tokens = tokens.len() > MONITORED_TOKENS_MAX && !series.token.contains(':');
+    let is_one_of_many_tokens = callers.len() > MONITORED_TOKENS_MAX && !series.token.contains(':');
     let category = series.result_category();
 
     let detector_for = |in_use_s| ShiftDetector {
@@ -103,9 +106,9 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
         measure: series.measure,
         in_use_s,
     };
-    // A rise is compared with the period since such requests were first sent, whatever their
-    // result. A backlog is compared with the whole history, because the zeros before its first item
-    // are real measurements.
+    // Limit how far back the baseline for a rise may reach. For requests, it starts at the first
+    // request with any result. For a backlog, it may cover the whole history, because the zeros
+    // before the first item are real measurements.
     let baseline_limit_s = if category == ResultCategory::Backlog {
         history.covered_s()
     } else {
@@ -136,7 +139,7 @@ fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> 
 
     match shift {
         Some(shift) => Some(Trend::from_shift(series, &shift, series_in_use_s)),
-        None => find_flood(history, series, means, &all_results_means),
+        None => find_high_failure_share(history, series, means, &all_results_means),
     }
 }
 
@@ -234,7 +237,7 @@ fn trends_across_callers(history: &MergedHistory, reported_trends: &[Trend]) -> 
 
 /// Finds a high share of requests that get the same failure or miss. The rate need not have
 /// changed, so this also finds clients that have failed since their first request.
-fn find_flood(
+fn find_high_failure_share(
     history: &MergedHistory,
     series: &Series,
     means: &SlotMeans,
@@ -244,13 +247,13 @@ fn find_flood(
         // Some clients try a create-if-absent write before each update. For an existing key, that
         // write fails and the update succeeds. So half of their writes normally fail.
         ResultCategory::Failed if series.result == SeriesResult::ConditionFailed => {
-            (0.6, FLOOD_FAILURES_MIN)
+            (0.6, HIGH_SHARE_FAILURES_MIN)
         }
-        ResultCategory::Failed => (0.45, FLOOD_FAILURES_MIN),
+        ResultCategory::Failed => (0.45, HIGH_SHARE_FAILURES_MIN),
         // Report only misses that began in the last day. Older misses count as normal polling for
         // an item that seldom exists.
         ResultCategory::NotFound if shift::time_in_use_s(history, means) < DAY_S => {
-            (0.95, FLOOD_MISSES_MIN)
+            (0.95, HIGH_SHARE_MISSES_MIN)
         }
         ResultCategory::NotFound
         | ResultCategory::Backlog
@@ -285,7 +288,7 @@ fn find_flood(
     // point. The points span 30 s, 2 min, 5 min and 1 h.
     let runs = [(0, 3), (0, 12), (1, 1), (2, 1)].map(run_at_resolution);
     let is_ongoing = !runs[0].is_empty()
-        || (!runs[1].is_empty() && total_count(runs[1].get(..1)?) < FLOOD_FAILURES_MIN);
+        || (!runs[1].is_empty() && total_count(runs[1].get(..1)?) < HIGH_SHARE_FAILURES_MIN);
     let lasting_runs = runs
         .iter()
         .filter(|run| is_ongoing && run.len() >= 3 && total_count(run) >= count_min);

@@ -26,10 +26,11 @@ const CLUSTER_FAULT_PERCENT: u64 = 5;
 /// The share of refused requests that raises an alarm if the clients are at fault. It is higher
 /// than [`CLUSTER_FAULT_PERCENT`], because some programs routinely request missing keys.
 const CLIENT_FAULT_PERCENT: u64 = 50;
-/// The maximum number of distinct pairs of cause and error code in one step. Refusals because of a
-/// token are exempt.
+/// The maximum number of distinct pairs of cause and error code in one step. Token refusals do not
+/// count towards this limit.
 const CODES_MAX: usize = 8;
-/// The maximum number of client addresses per code and step. This keeps the window below 400 KiB.
+/// The maximum number of client addresses per code and step. This keeps the window's memory use
+/// below 400 KiB.
 const ADDRESSES_MAX: usize = 64;
 
 /// What has caused a refusal.
@@ -66,7 +67,7 @@ pub struct RefusalStats {
 }
 
 impl RefusalStats {
-    fn add(&mut self, later_stats: &Self) {
+    fn merge(&mut self, later_stats: &Self) {
         self.count += later_stats.count;
         self.last_message.clone_from(&later_stats.last_message);
         self.bucket.clone_from(&later_stats.bucket);
@@ -100,7 +101,7 @@ pub struct RefusedShare {
     pub code_stats: RefusalStats,
 }
 
-/// Refusals because of a token, in numbers that justify an alarm.
+/// Token refusals (a missing, unknown or insufficient token) that are frequent enough for an alarm.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RefusedTokens {
     pub count_by_cause: BTreeMap<RefusalCause, u64>,
@@ -185,7 +186,7 @@ impl RecentRefusals {
 
     /// Sums the refusals whose cause satisfies `is_wanted`. Returns `None` if those refusals occur
     /// in too few steps, or have stopped.
-    fn lasting_refusals(
+    fn sustained_refusals(
         &self,
         is_wanted: impl Fn(RefusalCause) -> bool,
         now_ms: u64,
@@ -194,7 +195,7 @@ impl RecentRefusals {
         let mut step_starts_ms = Vec::new();
         for step in &self.steps {
             for (key, stats) in step.stats_by_key.iter().filter(|(key, _)| is_wanted(key.0)) {
-                sums.entry(*key).or_default().add(stats);
+                sums.entry(*key).or_default().merge(stats);
                 step_starts_ms.push(step.began_ms);
             }
         }
@@ -217,7 +218,7 @@ impl RecentRefusals {
             + refused_connection_total;
 
         let share_above = |cause, percent: u64| {
-            let sums = self.lasting_refusals(|other_cause| other_cause == cause, now_ms)?;
+            let sums = self.sustained_refusals(|other_cause| other_cause == cause, now_ms)?;
             let refused_count: u64 = sums.values().map(|stats| stats.count).sum();
             if refused_count < REFUSED_REQUESTS_MIN || refused_count * 100 < request_count * percent
             {
@@ -245,9 +246,9 @@ impl RecentRefusals {
     ) -> Option<RefusedTokens> {
         self.advance(total_requests, now_ms);
         let mut refused_tokens = RefusedTokens::default();
-        for ((cause, _), stats) in self.lasting_refusals(RefusalCause::is_about_token, now_ms)? {
+        for ((cause, _), stats) in self.sustained_refusals(RefusalCause::is_about_token, now_ms)? {
             *refused_tokens.count_by_cause.entry(cause).or_default() += stats.count;
-            refused_tokens.total_stats.add(&stats);
+            refused_tokens.total_stats.merge(&stats);
         }
         (refused_tokens.total_stats.count >= REFUSED_TOKENS_MIN).then_some(refused_tokens)
     }

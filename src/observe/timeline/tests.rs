@@ -12,8 +12,8 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::migrate;
 
-/// Builds a timeline: merges the entries, and links each to its cause. First derives each entry's
-/// typed details (`facts`) from its text.
+/// Fills in each entry's typed details (`facts`) from its text, merges the entries, and links each
+/// to its cause.
 fn build_timeline(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
     super::merge_and_link(
         entries
@@ -26,6 +26,7 @@ fn build_timeline(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
     )
 }
 
+/// Whether the timeline lists the action that this audit log text describes.
 fn is_in_timeline(audit_text: &str) -> bool {
     ActionEffects::of(ringfort_proto::access::audit::migrate::record_from_text(audit_text).action)
         .impact
@@ -151,7 +152,7 @@ fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
 }
 
 #[test]
-fn a_lost_machine_is_the_cause_of_alarms_raised_by_any_node() {
+fn a_member_down_is_the_cause_of_alarms_raised_by_any_node() {
     let timeline = build_timeline(vec![
         entry(1, 1_000, Kind::MemberDown, 3),
         alarm(1, 1_010, Kind::AlarmRaised, Code::MemberDown, 3),
@@ -262,10 +263,12 @@ fn a_crash_reported_after_the_restart_explains_the_earlier_member_down() {
         cause_chain(&timeline),
         ["member_up", "node_started", "crash"]
     );
-    let mut with_late_report = entries.clone();
-    with_late_report[3] = entry(1, 29_500, Kind::MemberUp, 3);
+    let mut with_earlier_member_up = entries.clone();
+    with_earlier_member_up[3] = entry(1, 29_500, Kind::MemberUp, 3);
     assert_eq!(
-        build_timeline(with_late_report)[0].cause_id.as_deref(),
+        build_timeline(with_earlier_member_up)[0]
+            .cause_id
+            .as_deref(),
         Some("3.1.30000-crash-3"),
         "others saw it a moment before it said so"
     );

@@ -38,9 +38,9 @@ pub mod record;
 #[cfg(test)]
 mod tests;
 
-/// The number of entries that a full chain retains, which take about 3 MiB on every node. A chain
-/// may hold slightly more, because it drops whole chunks. Dropped entries can still be found in
-/// backups and in the nodes' log files.
+/// The number of entries that a full chain retains. Such a chain takes about 3 MiB on every node.
+/// It may hold slightly more entries, because it drops them only in chunks of `CHUNK_ENTRIES`.
+/// Dropped entries can still be found in backups and in the nodes' log files.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
 /// How the author of a command authenticated. The value is stored, so variants are appended, never

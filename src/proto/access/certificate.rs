@@ -10,9 +10,9 @@ use ringfort_base::id::{ClusterId, NodeId};
 
 /// The name suffix of a peer certificate, which a node uses to authenticate to other nodes.
 ///
-/// The server certificate that a node presents to devices cannot pass as a peer certificate, even
-/// with a name that has this suffix. It has more than one name, and it is not valid for client
-/// authentication.
+/// The server certificate that a node presents to clients is never accepted as a peer certificate,
+/// even if one of its names has this suffix. It fails two checks: it has more than one name, and it
+/// is not valid for TLS client authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 
 /// The only name in a node's peer certificate: `n7.<cluster>.peer.ringfort`.

@@ -193,6 +193,7 @@ impl Rights {
     }
 }
 
+/// Formats areas for a message: each in backticks, separated by commas.
 pub fn describe(areas: &[Area]) -> String {
     areas
         .iter()

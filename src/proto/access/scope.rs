@@ -128,8 +128,8 @@ pub enum Need {
     Admin,
     /// Any caller with a token or a session, regardless of its scopes.
     SignedIn,
-    /// The caller must be the system user who owns the node. Only requests on the local control
-    /// socket qualify.
+    /// The caller must be the operating system user who owns the node. Only requests on the local
+    /// control socket qualify.
     NodeOwner,
     /// The caller must be the second site: another cluster that is linked to this one for
     /// replication. It authenticates with the link's shared secret, or with the invite's secret

@@ -29,8 +29,8 @@ use crate::kv::object::{Action, Condition};
 use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::BucketId;
 
-/// The number of calls that a row collects before they move to the archive. It trades the size of
-/// the row against how often the archive is rewritten.
+/// The number of calls that a row collects before they move to the archive. A higher number makes
+/// rows larger, and rewrites of the archive rarer.
 ///
 /// It must exceed `DEDUP_CALLS_MIN`, the number of latest calls that an object always retains.
 /// Otherwise even a rarely called object would need an archive.

@@ -17,8 +17,8 @@ pub struct ObjectCall {
     /// Identifies the caller, such as a device or a visitor of the app's web pages. If one of
     /// the object's timers triggered the call, this identifies the object itself.
     pub sender_id: Option<u64>,
-    /// The scope of the call's idempotency key (`once` in the API): its caller and its argument.
-    /// The scope is sent separately, in [`crate::message::Request::ScopedCall`].
+    /// Restricts the call's idempotency key (`once` in the API) to one caller and one argument.
+    /// This field is sent separately, in [`crate::message::Request::ScopedCall`].
     #[serde(skip)]
     pub once_scope: Option<OnceScope>,
 }

@@ -1,5 +1,6 @@
-//! Idempotency (`once`) keys, by which an app object recognizes a repeated call. A key can be
-//! scoped, which binds it to one caller and one argument. The stored key has one of two forms:
+//! Idempotency (`once`) keys, by which an app object (a stateful instance in the user's deployed
+//! app) recognizes a repeated call. A key can be scoped, which binds it to one caller and one
+//! argument. The stored key has one of two forms:
 //!
 //! ```text
 //! #KEY(16)ARGUMENT(8)   scoped: base64url hashes of (method, caller, key) and of the argument
@@ -118,9 +119,9 @@ impl OnceKey {
 
         let hash = checksum::sha256_16(&[&caller_hash, unscoped_form.as_bytes()]);
         let key_part = format!("#{}", codec::base64url(hash.split_at(12).0));
-        // A call from a queue job stores the job's id as an unscoped key. So omit `unscoped_form`
-        // if this key looks like a job id. Otherwise any caller could obtain that call's result by
-        // sending the id.
+        // A call from a queue job stores the job's id as an unscoped key. If this key looks like a
+        // job id, it must not match that unscoped key. Otherwise any caller could obtain the job's
+        // result by sending the job's id.
         let unscoped_form = JobId::parse(once_key).is_none().then_some(unscoped_form);
         Self {
             key_part_len: key_part.len(),

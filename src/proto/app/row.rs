@@ -1,6 +1,8 @@
-//! The stored form of an app object, which is a stateful instance of a class of the app. Each
-//! object is stored as one value, its *row*, in a linearizable bucket. The row is JSON, so queries,
-//! exports and backups treat it like any other value.
+//! The stored form of an app object. The app is a JavaScript program that runs inside the cluster,
+//! and an app object is a stateful instance of one of its classes.
+//!
+//! Each object is stored as one value, its *row*, in a linearizable bucket. The row is JSON, so
+//! queries, exports and backups treat it like any other value.
 
 use std::collections::BTreeSet;
 
@@ -19,13 +21,14 @@ pub const ALARMS_INDEX: &str = "alarms";
 /// collide with an app's alarm, because alarm names in a manifest cannot start with an underscore.
 pub const REPEATED_FAILURE_ALARM: &str = "_stuck";
 const ALARM_FAILURES_MIN: u32 = 4;
-/// To deduplicate retries, an object retains its latest calls that had an idempotency (`once`) key.
-/// While it exists, it always retains this many. Older calls are retained within the limits
-/// [`DEDUP_WINDOW_MS`] and [`DEDUP_BYTES_MAX`].
+/// The number of latest calls with an idempotency (`once`) key that an existing object always
+/// retains, to deduplicate retries. Older calls are retained within the limits [`DEDUP_WINDOW_MS`]
+/// and [`DEDUP_BYTES_MAX`].
 const DEDUP_CALLS_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
-/// The most that one pause between calls adds to the age of the retained calls. Without this cap,
-/// an outage, a restore or a clock jump would expire calls just before they are retried.
+/// A retained call's age is the sum of the gaps between it, the later calls and now. Each gap is
+/// capped at this value. Without the cap, an outage, a restore or a clock jump would expire calls
+/// just before they are retried.
 const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
 const DEDUP_BYTES_MAX: usize = 64 << 10;
 const DEDUP_CALL_OVERHEAD_BYTES: usize = 40;
@@ -36,8 +39,8 @@ const DEDUP_AFTER_REMOVAL_MS: u64 = 24 * 3_600_000;
 const DELIVERY_GRACE_MS: u64 = 5_000;
 const FIRST_BACKOFF_MS: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 10 * 60_000;
-/// The longest back-off after a failed delivery of a `Put`. It is short because the cause may be a
-/// full job group in a queue, and only a retry can detect that the group has room again.
+/// The longest back-off after a failed delivery of a `Put`. It is short because the target may be a
+/// queue's job group that is full, and only a retry can detect that the group has room again.
 const DELIVERY_BACKOFF_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
@@ -257,8 +260,8 @@ impl ObjectRow {
                     .completed_at_ms
                     .saturating_add(DEDUP_AFTER_REMOVAL_MS),
             ),
-            // An expired archive is deleted right after this row is written. The `max` schedules a
-            // retry in case that deletion fails.
+            // An expired archive is deleted right after this row is written. Return a future time
+            // even then, so that a failed deletion is retried.
             (None, Some(archive)) => Some(
                 archive
                     .newest_call_ms

@@ -91,6 +91,7 @@ impl CallCounts {
         self
     }
 
+    /// Whether all failures and process deaths come from the calls of a single device.
     pub fn blames_one_device(&self) -> bool {
         matches!(self.failure_senders, Senders::Device(_))
     }
@@ -119,17 +120,19 @@ impl CallCounts {
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
         // Process deaths count if they are a new problem, or if at least half of the calls kill a
         // process and that rate has at least doubled.
-        let is_new_fault = previous.process_deaths == 0 || previous.fails_for_only_one_device();
-        let most_calls_kill_process = 2 * process_deaths >= calls
+        let are_deaths_new = previous.process_deaths == 0 || previous.fails_for_only_one_device();
+        let is_death_rate_high_and_doubled = 2 * process_deaths >= calls
             && product(process_deaths, previous.calls)
                 >= 2 * product(previous.process_deaths, calls);
-        if process_deaths >= PROCESS_DEATHS_MIN && (is_new_fault || most_calls_kill_process) {
+        if process_deaths >= PROCESS_DEATHS_MIN
+            && (are_deaths_new || is_death_rate_high_and_doubled)
+        {
             return Some(format!(
                 "{process_deaths} of its processes died or broke a limit"
             ));
         }
 
-        let is_worse = previous.failures < FAILURES_MIN
+        let is_worse_than_previous = previous.failures < FAILURES_MIN
             || previous.fails_for_only_one_device()
             || product(failures, previous.calls) > 2 * product(previous.failures, calls)
             || 2 * product(calls - failures, previous.calls)
@@ -137,7 +140,7 @@ impl CallCounts {
         let is_failing = failures >= FAILURES_MIN && failures * CALLS_PER_TOLERATED_FAILURE > calls;
         // The message says "own code" because `failures` excludes errors that an HTTP handler only
         // passes on from an app object or an external server.
-        (is_failing && is_worse)
+        (is_failing && is_worse_than_previous)
             .then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }
 }

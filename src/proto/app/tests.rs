@@ -276,7 +276,7 @@ fn commands_and_state_match_the_golden_bytes() {
 }
 
 #[test]
-fn a_scoped_once_key_matches_the_golden_text() {
+fn a_scoped_idempotency_key_matches_the_golden_text() {
     use super::once::{OnceKey, OnceScope};
 
     assert_eq!(

@@ -5,8 +5,9 @@
 //! Several nodes may run turns of the same object at once. No lock is held: only the ETag condition
 //! on each write of the row keeps them from overwriting each other.
 //!
-//! A *put* is a write to a bucket or queue that the object's method requests. It is first committed
-//! in the row, and then *delivered* (written to its target).
+//! A *put* is a write to a bucket or queue that the object's method requests. A put to a queue
+//! enqueues a *job*. Each put is first committed in the row, and then *delivered* (written to its
+//! target).
 //!
 //! 1. Read the row, and deliver the puts that an earlier turn has left in it.
 //! 2. Run the method on a copy of the state. The method has no side effects, and returns an
@@ -198,9 +199,9 @@ impl Turn {
         }
     }
 
-    /// Sets the queue job that makes this call. A job has more freedom to add puts to a backlog, to
-    /// avoid a deadlock: the backlog may be waiting for room in the queue, which appears only when
-    /// the job finishes.
+    /// Sets the queue job that makes this call. `check_backlog` is more lenient with such a call,
+    /// to avoid a deadlock: the backlog may be waiting for room in the queue, and there is room
+    /// only after the job has finished.
     #[must_use]
     pub fn with_calling_job(self, calling_job: Option<RunningJob>) -> Self {
         Self {
@@ -209,7 +210,7 @@ impl Turn {
         }
     }
 
-    /// Binds the call's `once` key to its caller and its argument.
+    /// Sets the scope of the call's `once` key, which ties the key to one caller and one argument.
     #[must_use]
     pub fn with_once_scope(self, once_scope: Option<OnceScope>) -> Self {
         Self { once_scope, ..self }
@@ -541,8 +542,9 @@ impl Turn {
             None
         };
 
-        // A timer run derives its jobs' idempotency keys and the next seed from the stored seed. If
-        // the run is repeated after a restore, it thus gets the same values.
+        // A timer run derives both the idempotency keys of its jobs and the next seed from the
+        // stored seed. So a timer run that is repeated after a restore produces the same keys and
+        // seed.
         let job_id_seed = match old_row.job_id_seed.zip(old_row.wake_at) {
             Some((old_seed, _)) if keeps_timer => Some(old_seed),
             Some((old_seed, fired_at)) if self.trigger == Trigger::Timer => {
@@ -593,7 +595,7 @@ impl Turn {
                 earlier.bucket == put.bucket && earlier.job_group() == put.job_group()
             })
         };
-        let is_from_target_queue = |job: &RunningJob| {
+        let may_block_delivery = |job: &RunningJob| {
             undelivered_puts.iter().any(|put| {
                 job.blocks_group(&put.bucket, put.job_group())
                     || job.queue.as_ref() == Some(&put.bucket)
@@ -601,11 +603,11 @@ impl Turn {
         };
 
         match &self.calling_job {
-            Some(job) if is_from_target_queue(job) && backlog_bytes <= BACKLOG_BYTES_MAX => Ok(()),
+            Some(job) if may_block_delivery(job) && backlog_bytes <= BACKLOG_BYTES_MAX => Ok(()),
             // The backlog is full, and drains only when jobs in the calling job's queue finish.
             // `PutsUndelivered` could make this job retry forever, so return `MethodThrew`, which
             // counts as a failure of the job.
-            Some(job) if is_from_target_queue(job) => Err(Refusal::MethodThrew(
+            Some(job) if may_block_delivery(job) => Err(Refusal::MethodThrew(
                 "the jobs of this queue enqueue more jobs into it than the object can keep"
                     .to_owned(),
             )),

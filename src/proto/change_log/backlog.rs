@@ -1,7 +1,7 @@
 //! Tracks the change log entries on one node. A change log records a bucket's changes for delivery
-//! to sinks (external consumers). The [`Backlog`] knows which entries the node holds on disk, which
-//! partitions it sends, and what to send next. It stores only ranges of entry numbers. Its size
-//! thus grows with the time span of the held entries, not with their number.
+//! to sinks (external consumers). The [`Backlog`] knows which entries the node holds on disk, for
+//! which partitions the node delivers them, and what to send next. It stores only ranges of entry
+//! numbers. Its size thus grows with the time span of the held entries, not with their number.
 //!
 //! Terms:
 //! - A node *leads* a partition if it is the partition's first live owner (replica). The leader
@@ -9,8 +9,8 @@
 //! - A *segment* is the part of a log for one partition and one hour.
 //! - A *feed* is the stream of one bucket's changes to one sink. A [`SinkId`] identifies a feed,
 //!   not a sink. A sink is identified by its name.
-//! - An entry is *waiting* for a feed until it has an *outcome*: delivered, or parked (rejected by
-//!   the receiver).
+//! - An entry is *waiting* for a feed until it has an *outcome*: delivered, parked (rejected by
+//!   the receiver or set aside by an operator), or dropped by an operator.
 //! - A *lease* reserves entries for a consumer until the consumer confirms them or the lease
 //!   expires.
 
@@ -70,7 +70,7 @@ struct Lease {
 #[derive(Debug, Default)]
 pub struct FeedCounts {
     pub waiting_count: u64,
-    /// The number of entries that the receiver has rejected.
+    /// The number of entries that the receiver has rejected or an operator has set aside.
     pub parked_count: u64,
     /// The candidates for the oldest waiting entry: the first entry of each waiting range in the
     /// oldest hour. Entry numbers do not show which is oldest, because each writer counts
@@ -105,9 +105,9 @@ pub struct Backlog {
     round_robin_positions: BTreeMap<String, usize>,
     /// For each feed and postponed partition, the monotonic time until which the partition is
     /// skipped.
-    postponed_until_ms: BTreeMap<(SinkId, PartitionId), u64>,
+    partition_backoff_until_ms: BTreeMap<(SinkId, PartitionId), u64>,
     /// The end of the back-off for each entry that failed in a single-entry batch.
-    backoff_until_ms: BTreeMap<FeedEntry, u64>,
+    entry_backoff_until_ms: BTreeMap<FeedEntry, u64>,
 }
 
 impl Backlog {
@@ -322,16 +322,19 @@ impl Backlog {
         let leased = leases
             .filter(|lease| now_ms < lease.until_ms)
             .flat_map(|lease| &lease.entries);
-        self.backoff_until_ms
+        self.entry_backoff_until_ms
             .retain(|_, until_ms| now_ms < *until_ms);
-        for (feed, id) in leased.chain(skipped).chain(self.backoff_until_ms.keys()) {
+        for (feed, id) in leased
+            .chain(skipped)
+            .chain(self.entry_backoff_until_ms.keys())
+        {
             excluded
                 .entry((*feed, id.segment))
                 .or_default()
                 .add(id.number);
         }
 
-        self.postponed_until_ms
+        self.partition_backoff_until_ms
             .retain(|_, until_ms| now_ms < *until_ms);
         let mut queues: Vec<_> = feeds
             .iter()
@@ -364,7 +367,7 @@ impl Backlog {
         let is_ready = |segment: &Segment| {
             !self.segments_needing_read.contains(segment)
                 && !self
-                    .postponed_until_ms
+                    .partition_backoff_until_ms
                     .contains_key(&(feed, segment.partition))
         };
 
@@ -407,7 +410,7 @@ impl Backlog {
     /// Skips an entry that cannot be sent now, so that other entries are sent first. The usual
     /// cause is an unavailable owner, so the entry's whole partition is skipped.
     pub fn postpone(&mut self, (feed, id): FeedEntry, now_ms: u64) {
-        self.postponed_until_ms
+        self.partition_backoff_until_ms
             .insert((feed, id.segment.partition), now_ms + PARTITION_BACKOFF_MS);
     }
 
@@ -440,7 +443,7 @@ impl Backlog {
             .and_then(|leases| leases.get_mut(&lease_id))
         {
             if let ([only_entry], [_]) = (entries, lease.entries.as_slice()) {
-                self.backoff_until_ms
+                self.entry_backoff_until_ms
                     .insert(*only_entry, now_ms + ENTRY_BACKOFF_MS);
             }
             lease.entries.retain(|entry| !entries.contains(entry));
@@ -610,8 +613,8 @@ impl Backlog {
         ids
     }
 
-    /// The parked entries (those that the receiver rejected) of the partitions that this node
-    /// leads, each with the reason.
+    /// The parked entries of the partitions that this node leads, each with the reason for parking
+    /// it.
     pub fn parked_entries(
         &self,
         feed: SinkId,

@@ -24,16 +24,16 @@ use ringfort_base::{checksum, time};
 pub const ENTRY_KEY_TAG: u8 = b'e';
 /// The first byte of the key of a delivery progress record.
 pub const PROGRESS_KEY_TAG: u8 = b'p';
-/// The counter in `EntryId::number` has two parts. Its low `COUNT_BITS` bits are the *count*, which
-/// numbers one writer's entries consecutively. Its high bits are the *series*, which encodes the
-/// entry's [`Addressees`]. A range of consecutive numbers thus never mixes addressees.
+/// The width of the *count*: the low bits of the counter in `EntryId::number`, which number one
+/// writer's entries consecutively. The high bits are the *series*, which encodes the entry's
+/// [`Addressees`]. A range of consecutive numbers thus never mixes addressees.
 const COUNT_BITS: u32 = 40;
 /// The length of `2026-12-01T14`.
 const HOUR_TEXT_LEN: usize = 13;
 pub const HOUR_MS: u64 = 3_600_000;
 
-/// The part of a log that one [`DeliveryProgress`](super::progress::DeliveryProgress) record
-/// covers. Splitting the log by hour keeps each record from growing forever.
+/// One hour of one partition's change log. Each segment has its own
+/// [`DeliveryProgress`](super::progress::DeliveryProgress) record, so that no record grows forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Segment {
     /// Hours since 1970, by the writer's clock. A wrong clock is harmless: the entry merely belongs
@@ -73,8 +73,8 @@ impl Segment {
 pub struct EntryId {
     pub segment: Segment,
     /// The node that wrote the entry, and a counter. The writer counts separately for each bucket,
-    /// partition and set of addressees, so that its entry numbers are consecutive. The `Dot` of the
-    /// logged write would leave gaps: its counter is shared with other buckets.
+    /// partition and set of addressees, so that its entry numbers are consecutive. This is not the
+    /// `Dot` of the logged write, whose counter is shared with other buckets and so has gaps.
     pub number: Dot,
 }
 
@@ -205,8 +205,9 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// Returns what an entry adds to the checksum of its hour: the first four bytes of the SHA-256 of
-/// its id. The terms are this small so that a receiving database can sum them without overflow.
+/// Returns an entry's term in the checksum of an hour, which is a sum over that hour's entries. The
+/// term is the first four bytes of the SHA-256 of the entry's id. It is this small so that a
+/// receiving database can compute the sum without overflow.
 pub fn checksum_term(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()

@@ -36,12 +36,13 @@ pub enum DeliveryOutcome {
 
 /// A request to resend entries.
 ///
-/// The same type also serves as a *parking record*. That record lists the delivered entries that
-/// were parked when they were resent. `outcomes` cannot show those, because `Delivered` overrides
-/// `Parked`.
+/// The same type also serves as a *parking record*. It lists the entries that were delivered once,
+/// then resent, and then parked. `DeliveryProgress::outcomes` cannot show those, because
+/// `Delivered` overrides `Parked`.
 ///
-/// A parking record is stored under the bitwise NOT of the request id. In such a record,
-/// `completed` holds the entries that were parked, and `requested` those that were unparked again.
+/// A parking record is stored in `DeliveryProgress::resends`, under the bitwise NOT of the request
+/// id. Its fields have another meaning: `completed` holds the entries that were parked, and
+/// `requested` those of them that are no longer parked.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
     requested: EntryNumberSet,
@@ -185,6 +186,7 @@ impl DeliveryProgress {
         }
     }
 
+    /// Marks these entries as no longer parked in the sink's parking records (see `Resend`).
     fn unpark_resent(&mut self, sink: SinkId, entry_numbers: &EntryNumberSet) {
         for (_, resend) in self.resends.range_mut((sink, 0)..=(sink, u64::MAX)) {
             resend

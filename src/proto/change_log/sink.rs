@@ -135,9 +135,11 @@ impl Definition {
 /// The subscription of a sink to one bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Feed {
+    /// Identifies this feed, not the whole sink, despite the type's name.
     pub id: SinkId,
-    /// The number of full copies started. A full copy sends all of the bucket's values to the sink.
-    /// A progress report whose `copy_count` differs from this number belongs to an earlier copy.
+    /// The number of full copies started. A full copy (backfill) sends all of the bucket's values
+    /// to the sink. A `FullCopyProgress` command with a different `copy_count` belongs to an
+    /// earlier copy.
     pub full_copy_count: u32,
     /// The last key that the running full copy has written to the change log, or `None` if no full
     /// copy is running.
@@ -343,7 +345,7 @@ impl Definition {
             Some(if duration_ms == 0 {
                 "0s".to_owned()
             } else {
-                units::short_duration(duration_ms)
+                units::exact_duration(duration_ms)
             })
         };
         Document {

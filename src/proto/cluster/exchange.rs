@@ -201,13 +201,13 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         self.pending_effect = Some(build_effect(self, self.request_id));
     }
 
-    fn is_awaited(&self, request_id: u64, phase: ComparePhase) -> bool {
+    fn is_current_request(&self, request_id: u64, phase: ComparePhase) -> bool {
         request_id == self.request_id && phase == self.phase
     }
 
     /// Handles a sample of the difference between the owners' trees.
     pub fn handle_leaves(&mut self, request_id: u64, mut sample: Difference, now_ms: u64) {
-        if !self.is_awaited(request_id, ComparePhase::Leaves) {
+        if !self.is_current_request(request_id, ComparePhase::Leaves) {
             return;
         }
 
@@ -272,7 +272,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         last_key: Option<K>,
         now_ms: u64,
     ) {
-        if !self.is_awaited(request_id, ComparePhase::Fingerprints) {
+        if !self.is_current_request(request_id, ComparePhase::Fingerprints) {
             return;
         }
 
@@ -319,13 +319,13 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
         fingerprints: &BTreeMap<K, FingerprintPair>,
         now_ms: u64,
     ) {
-        if !self.is_awaited(request_id, ComparePhase::Recheck) {
+        if !self.is_current_request(request_id, ComparePhase::Recheck) {
             return;
         }
 
         // Skip a key that changed during the pause, because a write may be in flight. In `Settled`
-        // mode, skip it only if it no longer differs. Without recent writes, a change is usually a
-        // repair by a third owner.
+        // mode there are no recent writes, so a change is usually a repair by a third owner. That
+        // mode skips a changed key only if it no longer differs.
         let is_settled = self.mode == CompareMode::Settled;
         self.differing_keys.retain(|key, pair| {
             let Some(current) = fingerprints.get(key) else {
@@ -354,7 +354,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
     /// Records that the fetched objects are merged and durable. `changed_count` is how many of them
     /// changed the local copy.
     pub fn handle_fetched(&mut self, request_id: u64, changed_count: usize, now_ms: u64) {
-        if self.is_awaited(request_id, ComparePhase::Fetch) {
+        if self.is_current_request(request_id, ComparePhase::Fetch) {
             self.totals.locally_repaired_count += changed_count;
             self.send_differing_objects(now_ms);
         }
@@ -378,7 +378,7 @@ impl<K: Clone + Ord> ReplicaComparison<K> {
 
     /// Records that the other owner has merged `merged_count` objects.
     pub fn handle_sent(&mut self, request_id: u64, merged_count: usize, now_ms: u64) {
-        if self.is_awaited(request_id, ComparePhase::Send) {
+        if self.is_current_request(request_id, ComparePhase::Send) {
             self.totals.remotely_merged_count += merged_count;
             self.continue_search(now_ms);
         }

@@ -1,6 +1,5 @@
 //! Ownership handoff copies a partition from its old owners (the sources) to a new owner. The state
-//! machine [`Pull`] decides what to request from which source. Its caller stops it once enough
-//! sources are merged, as defined by the `ring` module. The caller also does all I/O and the rate
+//! machine [`Pull`] decides what to request from which source. Its caller does all I/O and the rate
 //! limiting.
 //!
 //! If this node has no data of the partition, the first source sends all its objects. Once this
@@ -9,8 +8,9 @@
 //! phase of the ownership change restarts the pull. Received objects are merged with local objects
 //! and never overwrite them, because client writes continue during the handoff.
 //!
-//! A source counts as merged once all its objects are durable here. If this node crashes earlier,
-//! it starts the pull again.
+//! A source counts as *merged* once all its objects are durable here. If this node crashes earlier,
+//! it starts the pull again. The caller stops the pull once enough sources are merged; the `ring`
+//! module decides how many are enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 

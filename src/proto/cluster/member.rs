@@ -354,9 +354,9 @@ impl Membership {
         }
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
-            // There is nothing to gossip, so pause this timer. An earlier timer may already be
-            // paused, because `foca` starts a new one when it reconnects. Hand that earlier timer
-            // back to `foca`, which alone knows whether it is still valid.
+            // There is nothing to gossip, so pause this timer. Another gossip timer may already be
+            // paused, because `foca` starts a new one when it reconnects. Fire that older timer,
+            // because only `foca` can determine whether it is still valid.
             if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
                 let _ignored: Result<_, _> = self
                     .swim
@@ -406,8 +406,8 @@ impl Membership {
             .map(|(record, _)| &record.report)
     }
 
-    /// Returns the highest known incarnation number of `node`, if the node's last message carried a
-    /// lower one. Such a node's messages are ignored until it restarts with a higher number.
+    /// If the last message of `node` carried an outdated incarnation number, returns the highest
+    /// known number. Such a node's messages are ignored until it restarts with a higher number.
     /// `stored_incarnation` is the highest number that the caller has on record for the node.
     pub fn higher_incarnation_of(
         &self,
@@ -492,14 +492,14 @@ impl Membership {
 
     /// Stops probing a node that sent a goodbye, without gossiping that it is down.
     fn handle_goodbye(&mut self, node: NodeId, incarnation: u64) {
-        let is_same_run = |member: &&Member<SwimIdentity>| {
+        let is_same_incarnation = |member: &&Member<SwimIdentity>| {
             member.id().node == node && member.id().incarnation == incarnation
         };
 
         let identity = self
             .swim
             .iter_members()
-            .find(is_same_run)
+            .find(is_same_incarnation)
             .map(|member| *member.id());
         if let Some(identity) = identity {
             let down_update = std::iter::once(Member::down(identity));
@@ -596,11 +596,11 @@ impl Membership {
         }
     }
 
-    /// Marks a peer as alive if it is still suspect well after its suspicion timeout expired, and
-    /// has sent a message since that expiry. A silent suspect is left to the next probe.
+    /// Marks a suspect as alive if its suspicion timeout expired long ago, and it has sent a
+    /// message since. A silent suspect is left to the next probe.
     ///
-    /// Without this, a peer that never learned of the suspicion could stay suspect for ever,
-    /// because `foca` drops its suspicion timers when this node is declared down and rejoins.
+    /// This is needed because `foca` drops its suspicion timers when this node is declared down and
+    /// rejoins. A peer that never learned of the suspicion would then stay suspect for ever.
     fn clear_overdue_suspicions(&mut self, now_ms: u64) {
         let suspicion_timeout_ms = millis(SUSPICION_TIMEOUT * (1 + u32::from(self.health_score)));
         let is_overdue_but_alive = |peer: &Peer| {

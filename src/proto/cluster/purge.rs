@@ -190,8 +190,9 @@ pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> 
 /// key's first write.
 ///
 /// Each partition stores the highest timestamp that it has purged, and uses it as the Paxos promise
-/// of every key without a cell. Purging a recent cell could raise that promise above the ballots of
-/// first writes that are still running in the partition. Their outcome would then be unknown.
+/// of every key without a cell. Purging a recent cell could raise that promise above the ballot of
+/// a running first write to any key of the partition. The outcome of that write would then be
+/// unknown.
 pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()

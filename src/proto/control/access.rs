@@ -1,4 +1,5 @@
-//! Applies the control state's commands that change API tokens, users and browser sessions.
+//! Applies the commands that change API tokens, users and browser sessions. These are stored in the
+//! control state, the cluster's Raft-replicated metadata.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +14,9 @@ use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 /// The maximum number of API tokens. It limits the size of the control state, which every node
 /// holds in memory.
 const TOKENS_MAX: usize = 10_000;
-/// How many removed tokens are remembered, so that a request with a removed token can be reported
-/// under the token's name. This limit keeps the list under 100 KiB, and bounds the linear search
-/// that each refused request makes.
+/// The maximum length of the list of removed tokens. The list provides the token's name when a
+/// request with a removed token is reported. The limit keeps the list under 100 KiB, and bounds the
+/// linear search that each refused request makes.
 const REMOVED_TOKENS_MAX: usize = 1000;
 /// The maximum number of sessions per user, enough for all of a person's browsers. A sign-in beyond
 /// the limit ends the user's oldest session.

@@ -143,9 +143,9 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Whether a restore currently prevents the app's code from running. It does if the app is
-    /// suspended, or if a full restore has not opened any bucket to clients yet.
-    pub fn is_app_held(&self) -> bool {
+    /// Whether the app's code must not run, because a restore has suspended the app, or because a
+    /// full restore has not opened any bucket to clients yet.
+    pub fn is_app_blocked_by_restore(&self) -> bool {
         self.sections.site_app_state.is_suspended || self.awaits_first_buckets()
     }
 

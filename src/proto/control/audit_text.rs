@@ -10,7 +10,7 @@ use crate::kv::bucket::{Class, Definition, Kind};
 use crate::privacy::mark_private;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
-use ringfort_base::units::short_duration;
+use ringfort_base::units::exact_duration;
 
 impl Command {
     /// Returns the audit text, a phrase that follows the author's name, such as "removes token 3".
@@ -359,7 +359,7 @@ pub(super) fn describe_bucket(name: &str, definition: &Definition) -> String {
         Kind::Strong | Kind::Register | Kind::Queue => "all writes have one order",
     };
     let expiry_text = match ttl_ms {
-        Some(ttl_ms) => format!("values are deleted after {}", short_duration(ttl_ms)),
+        Some(ttl_ms) => format!("values are deleted after {}", exact_duration(ttl_ms)),
         None => "values stay".to_owned(),
     };
     let class_suffix = if class == Class::Normal {

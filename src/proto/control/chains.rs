@@ -21,8 +21,8 @@ use history::{CLOCK_SETBACK_MIN, Damage};
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::time::millis;
 
-/// A chain is ended if its base takes this long, or its next increment is this long overdue. The
-/// tombstones retained for it can then be purged.
+/// A chain is ended if writing its base takes this long, or if its next increment is overdue by
+/// this much. The tombstones retained for the chain can then be purged.
 const STALL_MAX: Duration = Duration::from_hours(24);
 /// Replaces `STALL_MAX` while this node's disk is short of space, or while the writer of an
 /// unfinished base is down.
@@ -33,9 +33,11 @@ const WRITER_GRACE: Duration = Duration::from_mins(2);
 /// The writer ends a chain whose `current_at_ms` is more than this far in the future, as after the
 /// clock was set back.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(5);
-/// Increments that together outgrow their base cause a new base, but only above this total size.
+/// A new base is started when the increments together are larger than both their base and this
+/// size.
 const NEW_BASE_BYTES_MIN: u64 = 64 << 20;
-/// This many increments cause a new base, because a restore needs one request per increment.
+/// A new base is started after this many increments, because a restore needs one request per
+/// increment.
 const INCREMENTS_MAX: u64 = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use crate::sources;
 use crate::sources::state::{PutSource, SourceCommand};
 use crate::tasks::definition::Definition;
 use crate::tasks::state::TaskCommand;
-use ringfort_base::units::short_duration;
+use ringfort_base::units::exact_duration;
 
 /// The name and the displayed value of each field of a resource.
 type Fields = Vec<(&'static str, String)>;
@@ -239,7 +239,7 @@ fn bucket_fields(definition: &bucket::Definition) -> Fields {
             "ttl",
             definition
                 .ttl_ms
-                .map_or_else(|| "none".to_owned(), short_duration),
+                .map_or_else(|| "none".to_owned(), exact_duration),
         ),
         ("class", format!("{:?}", definition.class).to_lowercase()),
     ]
@@ -254,13 +254,13 @@ fn task_fields(definition: &Definition) -> Fields {
                 .call_without_query()
                 .map_or_else(|| "none".to_owned(), mark_private),
         ),
-        ("late", short_duration(definition.start_delay_ms_max)),
+        ("late", exact_duration(definition.start_delay_ms_max)),
         (
             "overlap",
             format!("{:?}", definition.overlap).to_lowercase(),
         ),
         ("tries", definition.attempts_max.to_string()),
-        ("limit", short_duration(definition.time_limit_ms)),
+        ("limit", exact_duration(definition.time_limit_ms)),
     ]
 }
 
@@ -289,7 +289,7 @@ fn sink_fields(definition: &sink::Definition, mut buckets: Vec<String>, path_not
             mark_private(&definition.abridged_target()) + path_note,
         ),
         ("single", definition.one_event_per_request.to_string()),
-        ("keep", short_duration(definition.retention_ms)),
-        ("behind", short_duration(definition.lag_alarm_ms)),
+        ("keep", exact_duration(definition.retention_ms)),
+        ("behind", exact_duration(definition.lag_alarm_ms)),
     ]
 }

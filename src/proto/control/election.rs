@@ -25,7 +25,7 @@ pub enum ElectionAction {
         attempt: u64,
     },
     /// Become a candidate and request votes.
-    Elect,
+    StartElection,
 }
 
 /// A pre-vote that waits for responses.
@@ -117,7 +117,7 @@ impl ElectionTimer {
         if is_sole_voter && (self.attempt_count == 0 || self.has_timed_out(now_ms)) {
             self.attempt_count += 1;
             self.restart_timeout(now_ms, self.lease_ms, random);
-            return Some(ElectionAction::Elect);
+            return Some(ElectionAction::StartElection);
         }
 
         if !self.has_timed_out(now_ms) {
@@ -139,7 +139,7 @@ impl ElectionTimer {
     }
 
     /// Records that `voter` has granted the pre-vote: it has no leader and would vote for this
-    /// node. Returns [`ElectionAction::Elect`] once a majority has granted the pre-vote.
+    /// node. Returns `StartElection` once a majority has granted the pre-vote.
     pub fn handle_pre_vote_grant(
         &mut self,
         voter: NodeId,
@@ -160,7 +160,7 @@ impl ElectionTimer {
 
         self.pre_vote = None;
         self.restart_timeout(now_ms, self.lease_ms, random);
-        Some(ElectionAction::Elect)
+        Some(ElectionAction::StartElection)
     }
 
     fn has_timed_out(&self, now_ms: u64) -> bool {
@@ -240,7 +240,7 @@ mod tests {
         );
         assert_eq!(
             timer.handle_pre_vote_grant(NodeId(2), attempt, LEASE_MS, &three_voters(), 0),
-            Some(ElectionAction::Elect)
+            Some(ElectionAction::StartElection)
         );
         assert_eq!(
             timer.handle_pre_vote_grant(NodeId(3), attempt, LEASE_MS, &three_voters(), 0),
@@ -260,7 +260,7 @@ mod tests {
         );
         assert_eq!(
             timer.handle_pre_vote_grant(NodeId(5), 1, LEASE_MS, &joint_voters, 0),
-            Some(ElectionAction::Elect)
+            Some(ElectionAction::StartElection)
         );
     }
 
@@ -284,7 +284,10 @@ mod tests {
     fn a_sole_voter_campaigns_at_once_and_a_learner_never_does() {
         let sole_voter = vec![BTreeSet::from([NodeId(1)])];
         let mut timer = new_timer(1);
-        assert_eq!(timer.tick(0, &sole_voter, 0), Some(ElectionAction::Elect));
+        assert_eq!(
+            timer.tick(0, &sole_voter, 0),
+            Some(ElectionAction::StartElection)
+        );
         assert_eq!(
             timer.tick(1, &sole_voter, 0),
             None,
@@ -292,7 +295,7 @@ mod tests {
         );
         assert_eq!(
             timer.tick(LEASE_MS, &sole_voter, 0),
-            Some(ElectionAction::Elect)
+            Some(ElectionAction::StartElection)
         );
         let mut learner = new_timer(4);
         assert_eq!(learner.tick(100 * LEASE_MS, &three_voters(), 0), None);

@@ -319,12 +319,12 @@ impl State {
             let pairs = definition.patterns().flat_map(|new_pattern| {
                 [(new_pattern, other_pattern), (other_pattern, new_pattern)]
             });
-            if let Some((outer, inner)) = pairs
+            if let Some((id_pattern, victim)) = pairs
                 .into_iter()
-                .find(|(outer, inner)| outer.could_overlap(inner))
+                .find(|(id_pattern, victim)| id_pattern.could_overlap(victim))
             {
                 return Err(Reason::Invalid.because(format!(
-                    "a device of `{outer}` could reach `{inner}` by its id; give each a prefix of its own"
+                    "a device of `{id_pattern}` could reach `{victim}` by its id; give each a prefix of its own"
                 )));
             }
         }

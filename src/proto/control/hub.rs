@@ -90,7 +90,7 @@ impl State {
             .is_some_and(|rollout| !rollout.is_complete(&self.members));
         let blockers = [
             (
-                self.is_full_restore_unfinished() || self.is_app_held(),
+                self.is_full_restore_unfinished() || self.is_app_blocked_by_restore(),
                 "the end of a restore",
             ),
             (is_upgrading, "the end of an update"),

@@ -439,9 +439,9 @@ impl State {
             return Err(Refused::InvalidInvite);
         }
 
-        // A member may have been admitted with this nonce and a different invite. While that member
-        // is still joining, this request is its retry. Afterwards, the request can only come from a
-        // cloned machine.
+        // A member may already have been admitted with this nonce, using a different invite. If
+        // that member is still joining, this request is its retry. Otherwise the request can only
+        // come from a clone of that machine.
         let member_with_nonce = self
             .current_members()
             .find(|(_, member)| member.join_nonce_hash == Some(join_nonce_hash));

@@ -37,8 +37,8 @@ pub(super) enum VersionedRule {
     RedefinesRefusedStatesBucket,
     /// The audit entry of a recovery has a typed record as well as its text.
     RecoveriesHaveAuditRecords,
-    /// A sink (an export of changes) with several buckets survives the removal of a bucket that a
-    /// restore has closed to clients. Older releases removed the whole sink.
+    /// When a bucket that a restore has closed to clients is removed, a sink (an export of changes)
+    /// that also has other buckets is kept. Older releases removed the whole sink.
     KeepsSinksOfOpenBuckets,
     /// Rolled-back versions are recorded, so that they are not installed again automatically.
     RecordsRollbacks,
@@ -65,8 +65,8 @@ impl State {
 
 /// Converts the state after its format level has risen from `old_level`.
 pub(super) fn after_level_raise(state: &mut State, old_level: FormatLevel) {
-    // Below level 4, the pending admin operations are not stored but derived from the audit log.
-    // Derive them once more before they are first stored. Otherwise the stored value would depend
+    // Below level 4, the pending admin operations are derived from the audit log. From level 4 on
+    // they are stored. Derive them once more at this transition, or the stored value would depend
     // on when each node last restarted.
     if old_level < FormatLevel::FOUR {
         state.derive_operations();

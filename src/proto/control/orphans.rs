@@ -18,8 +18,9 @@ use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// The maximum number of JSON field names collected per bucket. A bucket with more names cannot be
-/// the internal bucket that stores a map's strong (linearizable) fields.
+/// The maximum number of JSON field names collected per bucket. The names serve to recognize the
+/// internal bucket in which a map bucket (`Kind::Map`) stores its strong (linearizable) fields. A
+/// bucket with more names cannot be such a bucket.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {

@@ -44,7 +44,7 @@ pub struct Recovery {
 pub struct IdCounters {
     pub bucket_id: u32,
     /// The last id issued to a sink's feed. The other fields hold the next id to issue.
-    pub last_sink_id: u32,
+    pub last_feed_id: u32,
     /// The next node id, token id and invite id, in this order.
     pub node_token_invite_ids: [u64; 3],
 }
@@ -54,7 +54,7 @@ impl State {
         let node_token_invite_ids = [self.next_node_id, self.next_token_id, self.next_invite_id];
         IdCounters {
             bucket_id: self.next_bucket_id,
-            last_sink_id: self.sections.sinks.last_feed_id,
+            last_feed_id: self.sections.sinks.last_feed_id,
             node_token_invite_ids,
         }
     }
@@ -132,8 +132,9 @@ impl State {
             .push(author, audit_text, record, AuditOutcome::Changed);
     }
 
-    /// Advances all counters past the ids that lost Raft log entries may have issued. Those entries
-    /// may include recoveries, which skipped ids too, so this adds one more skip for each.
+    /// Advances all counters past the ids that lost Raft log entries may have issued. The lost
+    /// entries may include recoveries, each of which also skipped ids. So the skip is repeated once
+    /// for each lost recovery.
     ///
     /// `adopted_layout_version` is the highest layout version that the node is known to have used.
     /// Dividing it by `LAYOUT_VERSIONS_SKIPPED` gives the number of recoveries, including the lost

@@ -69,7 +69,7 @@ pub enum RestoreCommand {
 }
 
 impl RestoreCommand {
-    /// The audit text.
+    /// Describes the command for the audit log.
     pub(super) fn describe(&self) -> String {
         match self {
             Self::MarkCopy(copy) => format!(
@@ -221,7 +221,7 @@ impl UnfinishedRestore {
 }
 
 impl State {
-    /// The buckets that users see.
+    /// Returns the users' buckets, without the hidden marker buckets.
     pub fn visible_buckets(&self) -> impl Iterator<Item = (&String, &Bucket)> {
         self.user_buckets().filter(|(name, _)| !is_marker(name))
     }
@@ -265,7 +265,7 @@ impl State {
             })
     }
 
-    pub(super) fn apply_to_restores(
+    pub(super) fn apply_restore_command(
         &mut self,
         command: RestoreCommand,
     ) -> Result<Applied, Refused> {
@@ -459,7 +459,7 @@ mod tests {
         state
             .apply(all_closed_record.clone().into_update_command(&empty_record))
             .unwrap();
-        assert!(state.is_app_held());
+        assert!(state.is_app_blocked_by_restore());
 
         let partly_open_record = UnfinishedRestore {
             closed_buckets: names(&["b", "c"]),
@@ -478,7 +478,7 @@ mod tests {
             ["", "=t1", "b", "c"],
             "the stored form"
         );
-        assert!(!state.is_app_held());
+        assert!(!state.is_app_blocked_by_restore());
         assert!(state.is_full_restore_unfinished());
 
         assert!(

@@ -234,7 +234,12 @@ impl State {
                 name,
                 definition,
                 strong_fields,
-            } => self.put_map(name, definition, strong_fields, PartitionBy::Key),
+            } => self.put_bucket_with_strong_fields(
+                name,
+                definition,
+                strong_fields,
+                PartitionBy::Key,
+            ),
             SchemaCommand::PutByPrefix {
                 name,
                 definition,
@@ -244,7 +249,12 @@ impl State {
                     return Err(Reason::Invalid.because(explanation));
                 }
                 self.check_partition_by(&name, PartitionBy::Prefix)?;
-                self.put_map(name, definition, strong_fields, PartitionBy::Prefix)
+                self.put_bucket_with_strong_fields(
+                    name,
+                    definition,
+                    strong_fields,
+                    PartitionBy::Prefix,
+                )
             }
             SchemaCommand::PutIndex {
                 bucket,
@@ -280,7 +290,7 @@ impl State {
         }
     }
 
-    fn put_map(
+    fn put_bucket_with_strong_fields(
         &mut self,
         name: String,
         definition: Definition,

@@ -29,20 +29,22 @@ pub type Settings = BTreeMap<String, Secret>;
 pub type SettingChanges = BTreeMap<String, Option<Secret>>;
 
 /// Whether the stored mail password must be dropped, because `changes` replaces or removes the mail
-/// relay but does not mention the password.
+/// server but does not mention the password.
 pub fn drops_mail_password(settings: &Settings, changes: &SettingChanges) -> bool {
-    let is_relay_changed = changes
+    let is_server_changed = changes
         .get(MAIL_SERVER)
         .zip(settings.get(MAIL_SERVER))
         .is_some_and(|(new, old)| new.as_ref() != Some(old));
-    is_relay_changed && settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD)
+    is_server_changed
+        && settings.contains_key(MAIL_PASSWORD)
+        && !changes.contains_key(MAIL_PASSWORD)
 }
 
 impl State {
     pub(super) fn change_settings(&mut self, changes: SettingChanges) -> Result<Applied, Refused> {
         let mut new_settings = Settings::clone(&self.sections.settings);
-        // Drop the mail password when the relay changes. Otherwise an admin could obtain the
-        // password by switching to a relay that they control.
+        // Drop the mail password when the server changes. Otherwise an admin could obtain the
+        // password by switching to a server that they control.
         if drops_mail_password(&new_settings, &changes) {
             new_settings.remove(MAIL_PASSWORD);
         }

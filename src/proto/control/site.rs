@@ -98,7 +98,7 @@ impl State {
 
     /// Fails if `remote_cluster` is this cluster itself, or if this cluster is already linked to a
     /// different site.
-    pub fn check_other_site(&self, remote_cluster: ClusterId) -> Result<(), Refused> {
+    pub fn check_can_link_to(&self, remote_cluster: ClusterId) -> Result<(), Refused> {
         if self
             .cluster_identity
             .as_ref()
@@ -168,20 +168,20 @@ impl State {
         Ok(())
     }
 
-    /// Whether, after a restore of this site, its deployed app could overwrite newer values of
-    /// `bucket` on the other site. The restore resets the app's persistent objects to an older
-    /// state. An object that derives keys from a counter, say, then reuses keys that the other site
-    /// holds.
+    /// Whether this site's deployed app could overwrite newer values of `bucket` on the other site.
+    /// That is possible after a restore, which resets the app's persistent objects to an older
+    /// state. For example, an object that derives keys from a counter then reuses keys that the
+    /// other site already holds.
     pub fn may_overwrite_other_site(&self, terms: &LinkTerms, bucket: &str) -> bool {
-        let is_written_by_objects =
+        let may_be_written_by_objects =
             |app: &DeclaredBuckets| !app.object_buckets.is_empty() && app.all.contains(bucket);
         // A full restore sets `last_full_restore_ms`. A restore of individual buckets does not, but
-        // it suspends the app, which `is_app_held` detects.
-        (self.sections.last_full_restore_ms > 0 || self.is_app_held())
+        // it suspends the app, which `is_app_blocked_by_restore` detects.
+        (self.sections.last_full_restore_ms > 0 || self.is_app_blocked_by_restore())
             && terms.direction.sends()
             && self
                 .declared_app_buckets()
-                .is_some_and(is_written_by_objects)
+                .is_some_and(may_be_written_by_objects)
             && self
                 .buckets
                 .get(bucket)
@@ -217,7 +217,7 @@ impl State {
         is_remote_unlinked: bool,
     ) -> Result<(), Refused> {
         self.check_not_restored_copy()?;
-        self.check_other_site(link.remote_cluster)?;
+        self.check_can_link_to(link.remote_cluster)?;
         self.check_terms(&link.terms)?;
 
         if self.is_rule_active(VersionedRule::RefusesTtlOnLinkedMaps) {

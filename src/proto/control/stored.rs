@@ -46,8 +46,8 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::shared::Shared;
 
-/// This constant and those below it are the section tags. They are stored on disk, so never change
-/// or reuse a tag.
+/// The first of the section tags, which follow below. Tags are stored on disk, so never change or
+/// reuse one.
 const FORMAT_LEVEL: u32 = 1;
 const DOCUMENTS: u32 = 2;
 const SOURCES: u32 = 3;
@@ -100,9 +100,10 @@ pub struct Sections {
     pub documents: Shared<Documents>,
     pub sources: Shared<Sources>,
     pub sinks: Shared<AllSinks>,
-    /// The link to a second site (another cluster), and any pending invite for such a site.
+    /// The replication link to a second site (another cluster), and any pending invite to create
+    /// that link.
     pub site: Shared<Site>,
-    /// The lower bounds of the registers' fencing tokens.
+    /// The lower bounds for the fencing tokens of registers (named sets of locks).
     pub fence_floors: Shared<FenceFloors>,
     pub schemas: Shared<Schemas>,
     pub settings: Shared<Settings>,
@@ -110,9 +111,9 @@ pub struct Sections {
     /// and only serve to name a removed token that a client still presents.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
-    /// When a full backup was last restored here, or 0. New fencing tokens and document version
-    /// numbers start above a bound derived from this time, so that they cannot repeat those that
-    /// the original cluster issued after the backup.
+    /// When a full backup was last restored into this cluster, or 0. New fencing tokens and
+    /// document version numbers start above a bound derived from this time. They thus cannot repeat
+    /// those that the original cluster issued after the backup.
     pub last_full_restore_ms: u64,
     /// In buckets with this id or a higher one, idempotency keys are scoped by bucket name. In
     /// older buckets, they are scoped by bucket id.

@@ -23,9 +23,9 @@ impl State {
         if !tasks.was_ever_used() {
             migrate::check_tasks_supported(self)?;
 
-            // This state has never had a task, but a restore or recovery may have lost a newer
-            // state that had some. Start above any fencing token or revision that those tasks may
-            // have used.
+            // Start the fencing tokens and revisions above any that may have been used before. This
+            // state shows no earlier task, but a restore or recovery may have discarded a newer
+            // state that had tasks.
             tasks.fence_floor = self.fencing_token_floor();
             tasks.revision = self.recovery_count() * FENCE_RECOVERY_INCREMENT;
         }

@@ -207,8 +207,9 @@ impl Rollout {
     ) -> RolloutAction {
         let runs_previous_release =
             self.stage != Stage::Finalized && local.running_release == self.previous_release;
-        // A release newer than the target also counts, because an operator may have installed it
-        // manually. Exclude `previous_release`, which is the newer one during a rollback.
+        // Treat a release that is newer than the target as the target, because an operator may have
+        // installed it manually. The exception is `previous_release`, which is newer than the
+        // target during a rollback.
         let runs_target_release =
             !runs_previous_release && !release::is_newer(&self.release, local.running_release);
 

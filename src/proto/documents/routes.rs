@@ -48,6 +48,7 @@ pub struct Table {
     prefix_lengths: BTreeSet<usize>,
 }
 
+// The JSON form of a table, before its rules are parsed and validated.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RoutingTable<'t> {

@@ -260,7 +260,7 @@ fn the_audit_record_of_a_release_check_has_a_stable_encoding() {
         },
     };
     let detail = pending_release
-        .audit_record_for_check(ReleaseOrigin::Hub([8; 32]))
+        .verification_audit_record(ReleaseOrigin::Hub([8; 32]))
         .detail
         .unwrap();
     let expected = format!("03013105{}{}", "07".repeat(32), "08".repeat(32));

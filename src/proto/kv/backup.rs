@@ -102,10 +102,11 @@ impl<Dir> Schedule<Dir> {
             return Vec::new();
         }
 
-        // After a missed backup, the clock may have jumped ahead. If only the span protects the old
-        // backups, do not let it jump too.
-        let is_span_only = self.retention_count == 1 && !self.retention_span.is_zero();
-        let span_end_ms = if is_span_only
+        // A missed backup may mean that the clock has jumped ahead, which would move all old
+        // backups out of `retention_span`. If `retention_count` retains none of them either,
+        // measure the span back from the previous backup instead of the new one.
+        let retains_only_by_span = self.retention_count == 1 && !self.retention_span.is_zero();
+        let span_end_ms = if retains_only_by_span
             && self.has_missed_backup(previous_backup_ms, new_backup.started_at_ms)
         {
             previous_backup_ms
@@ -186,12 +187,13 @@ mod tests {
             retention_count: 1,
             retention_span: Duration::from_hours(3 * 24),
         };
-        let of_day = |day| SavedBackup {
+        let backup_on_day = |day| SavedBackup {
             started_at_ms: day * DAY_MS,
             has_values: true,
         };
 
-        let deleted = schedule.backups_to_delete((10..=14).map(of_day).collect(), of_day(34));
+        let deleted =
+            schedule.backups_to_delete((10..=14).map(backup_on_day).collect(), backup_on_day(34));
 
         assert_eq!(deleted, [10 * DAY_MS]);
     }

@@ -52,8 +52,8 @@ impl Kind {
     }
 }
 
-/// A flag in a bucket id: the bucket is partitioned by key prefix. The flag lets the store compute
-/// a key's partition without the bucket's definition.
+/// A flag in a bucket id: a key's partition is determined by its prefix, not by the whole key. The
+/// flag lets the store compute the partition without the bucket's definition.
 const PREFIX_BIT: u32 = 1 << 30;
 /// A flag in a bucket id: the bucket holds a log of another bucket's changes. The last byte of each
 /// key is the key's partition number.

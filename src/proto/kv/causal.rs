@@ -12,7 +12,8 @@ use ringfort_base::id::{BucketId, Incarnation, NodeId};
 
 pub mod token;
 
-/// The author of a write: one incarnation (process run) of one node.
+/// The author of a write: one incarnation of one node. Each start of the node begins a new
+/// incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
     pub node: NodeId,
@@ -26,7 +27,7 @@ impl Actor {
     /// Write counters are per partition, and a recreated bucket's new id can move a key to a
     /// partition with a lower counter. Without a separate actor, a new write could then reuse an
     /// old dot, and so repeat an ETag. The write could even be lost: a merge with another cluster's
-    /// copy of the old key would discard it as already replaced.
+    /// copy of the old key would treat the write as already replaced, and discard it.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {

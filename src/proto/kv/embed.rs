@@ -61,8 +61,9 @@ pub fn to_single_line(json: &RawValue) -> Option<Box<RawValue>> {
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
-/// A fast path for typical sensor readings. Returns true if `json` is too short to exceed any
-/// limit, and has no escapes, exponents or reserved keys.
+/// A fast path for short values, such as sensor readings. Returns true if `json` is too short to
+/// exceed any limit, and has no escapes, no exponents and no `$` (which starts
+/// `SERDE_MARKER_PREFIX`).
 fn is_trivially_portable(json: &[u8]) -> bool {
     // The scan below uses `fold` and not `any`, because the compiler vectorises only a loop without
     // an early exit.

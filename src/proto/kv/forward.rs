@@ -28,8 +28,8 @@ const OVERDUE_WAIT_MS: u64 = QUORUM_WAIT_MS;
 pub enum Input {
     /// The owner has received the write and is working on it.
     Received,
-    /// The owner will not act on this message, so another owner may try. If the owner sent
-    /// `Received` earlier, it may still apply the write.
+    /// The owner declines this message, so another owner may try. If the owner sent `Received`
+    /// earlier, it got the message twice, and may still apply the first copy.
     Declined,
     /// The owner accepted the write but stored nothing, because of a local fault. Another owner may
     /// try.

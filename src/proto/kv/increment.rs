@@ -138,13 +138,13 @@ impl<'r> ChangedKey<'r> {
     /// The copies whose merge is the key's value: one for each distinct fingerprint among the
     /// readers. Of equal copies, the first is returned.
     pub fn copies_to_merge(self) -> impl Iterator<Item = &'r Replica> {
-        let is_merged = move |replica: &&Replica| {
+        let may_merge = move |replica: &&Replica| {
             if Mutant::MergeOnlyListedCopies.is_on() && replica.listed_seqno.is_none() {
                 return false;
             }
             replica.is_reader || Mutant::MergeAnUnsyncedCopy.is_on()
         };
-        let candidates = self.0.iter().filter(is_merged);
+        let candidates = self.0.iter().filter(may_merge);
         candidates.clone().filter(move |replica| {
             let mut equal_copies = candidates
                 .clone()
@@ -176,13 +176,13 @@ impl<'r> ChangedKey<'r> {
     /// next increment lists the copy again. Such a copy is usually a write that was in flight at
     /// the snapshot.
     ///
-    /// `stable_count` is the number of readers that must hold a version for later read quorums to
-    /// include it. `merged_fingerprint` is the fingerprint of the key's merged value.
+    /// A version is *stable* if `required_reader_count` readers hold it, so that every later read
+    /// quorum includes it. `merged_fingerprint` is the fingerprint of the key's merged value.
     pub fn rewind_cursor(
         self,
         cursor: &mut Cursor,
         merged_fingerprint: Option<u64>,
-        stable_count: usize,
+        required_reader_count: usize,
     ) {
         if Mutant::PassAnUnreplicatedCopy.is_on() {
             return;
@@ -193,7 +193,7 @@ impl<'r> ChangedKey<'r> {
                 .0
                 .iter()
                 .filter(|replica| replica.is_reader && replica.fingerprint == fingerprint);
-            holders.count() >= stable_count.max(1)
+            holders.count() >= required_reader_count.max(1)
         };
 
         for replica in self.0 {

@@ -218,6 +218,7 @@ fn position(value: &[u8], key: &[u8]) -> Vec<u8> {
     position
 }
 
+/// Returns the key at the end of a position, or `None` if the position has no separator.
 pub fn key_of(position: &[u8]) -> Option<&[u8]> {
     position.get(position.windows(2).position(|pair| pair == [0, 0])? + 2..)
 }

@@ -341,7 +341,7 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
     ) {
         (true, ..) | (.., None) => a.siblings.clone(),
         (_, true, _) => b.siblings.clone(),
-        (false, false, Some(latest_version)) => {
+        (false, false, Some(latest_stamp_and_dot)) => {
             let [record_a, record_b] =
                 [a, b].map(|side| MapRecord::from_object(side).unwrap_or_default());
             let copy_pairs = retries::copy_pairs(&dedup_records);
@@ -354,7 +354,7 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
                 root,
                 expiry: record_a.expiry.max(record_b.expiry),
             };
-            record.to_siblings(record.root.json(), latest_version)
+            record.to_siblings(record.root.json(), latest_stamp_and_dot)
         }
     };
 
@@ -378,7 +378,8 @@ pub fn client_context(object: &Object) -> Context {
 
 /// Whether a record that was received from another cluster is well-formed.
 pub fn is_valid(object: &Object) -> bool {
-    let Some((record, latest_version)) = MapRecord::from_object(object).zip(latest_write(object))
+    let Some((record, latest_stamp_and_dot)) =
+        MapRecord::from_object(object).zip(latest_write(object))
     else {
         return false;
     };
@@ -388,20 +389,20 @@ pub fn is_valid(object: &Object) -> bool {
         && json
             .as_deref()
             .is_none_or(|json| serde_json::from_str::<&RawValue>(json).is_ok())
-        && record.to_siblings(json, latest_version) == object.siblings
+        && record.to_siblings(json, latest_stamp_and_dot) == object.siblings
 }
 
 /// Removes the add notes (see [`AddNotePolicy`]) from a record, for replication to another cluster.
 /// A cluster below data format level 4 cannot decode them.
 pub fn without_add_notes(object: Object) -> Object {
-    let Some((mut record, latest_version)) =
+    let Some((mut record, latest_stamp_and_dot)) =
         MapRecord::from_object(&object).zip(latest_write(&object))
     else {
         return object;
     };
     record.root.retain_notes(&|_| false, false);
     Object {
-        siblings: record.to_siblings(record.root.json(), latest_version),
+        siblings: record.to_siblings(record.root.json(), latest_stamp_and_dot),
         ..object
     }
 }
@@ -442,11 +443,12 @@ pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
     latest_reset_stamp.map(|stamp| (stamp.0 >> 16) + edit::RESET_RETENTION_MS)
 }
 
-/// Returns the sibling that readers see, with a dot by which a sink (an exporter of changes) can
-/// order the record's versions.
+/// Returns the record's first sibling (its JSON) for a sink, which exports changes. The sibling's
+/// dot is modified so that the sink can order the record's versions.
 ///
-/// A sink compares versions by timestamp and then by dot. A merge can change the record without
-/// raising its timestamp, and the stored dot is a hash, so neither shows which version is newer.
+/// A sink compares versions by timestamp and then by dot. The unmodified sibling cannot be ordered
+/// that way: a merge can change the record without raising its timestamp, and the stored dot is a
+/// hash.
 pub fn sink_version(object: &Object) -> Option<Sibling> {
     let visible = object.siblings.first()?;
     // Dots compare by node id first. With the sum of the context's counters as the node id, the

@@ -392,6 +392,8 @@ pub struct NewVersion {
     /// tombstone could win over the write.
     pub highest_purged_stamp: Option<Stamp>,
     pub dedup_clock: DedupClock,
+    /// The policy for "add notes", the records that deduplicate counter increments in a `map`
+    /// bucket.
     pub add_note_policy: AddNotePolicy,
 }
 

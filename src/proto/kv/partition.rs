@@ -10,6 +10,9 @@ use ringfort_base::id::{BucketId, PartitionId};
 /// - With [`PartitionBy::Prefix`], only the part of the key before the first `/` is hashed.
 /// - In change logs and colocated buckets, the last byte of the key is the partition.
 ///
+/// A colocated bucket is an internal bucket that stores each key in the same partition as a related
+/// key of another bucket.
+///
 /// Source: consistent hashing with fixed equal slices, DeCandia 2007 §6.2 strategy 3.
 pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
     if bucket.0 & (CHANGE_LOG_BIT | COLOCATED_BIT) != 0 {

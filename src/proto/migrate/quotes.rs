@@ -34,8 +34,8 @@ pub fn remove_from_events(rows: &mut Vec<String>) {
             .is_some()
     };
 
-    // Start as if inside a quote, to drop the rows before the first timestamp. They may be the rest
-    // of a quote whose first row the log's ring buffer has overwritten.
+    // Drop the rows before the first timestamp, by starting as if inside a quote. The log is a ring
+    // buffer, so those rows may be the rest of a quote whose first row was overwritten.
     let mut in_quote = rows.iter().any(has_timestamp);
     rows.retain_mut(|row| {
         if in_quote && !has_timestamp(row) {

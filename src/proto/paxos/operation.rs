@@ -137,6 +137,7 @@ impl Request {
 }
 
 impl Operation {
+    /// Whether this operation releases a job whose lease never reached a worker.
     pub(super) fn is_undo_take(&self) -> bool {
         matches!(self, Self::Queue(step) if matches!(**step, QueueStep::UndoTake { .. }))
     }

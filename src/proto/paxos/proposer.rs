@@ -60,8 +60,8 @@ pub enum AcceptorResponse {
     Rejected(Stamp),
     /// The owner cannot be reached, or cannot write to its disk.
     Failed,
-    /// The owner knows a newer epoch (the key's owners have changed) or a higher purge floor
-    /// (tombstones were purged). The driver updates both numbers before the next proposal.
+    /// The proposal carried an outdated epoch (the key's owners have changed) or an outdated purge
+    /// floor (tombstones were purged). The driver updates both numbers before the next proposal.
     Outdated,
 }
 
@@ -634,9 +634,9 @@ fn apply_batch<T>(
             }
         };
         any_took_effect |= took_effect;
-        // Record a retry in `attempts` even if it changes nothing. `state` remembers only this
-        // node's latest proposal, so the current proposal may erase the evidence of the earlier
-        // attempt. Without this entry, a further retry could not determine the outcome.
+        // Record a retry in `attempts` even if it changes nothing, so that a further retry can
+        // determine the outcome. `state` records only this node's latest proposal, so the current
+        // proposal may overwrite the record of the earlier attempt.
         if took_effect || !request.has_had_no_effect() {
             request.attempts.push((version, outcome.clone()));
         }

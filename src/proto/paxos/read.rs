@@ -114,11 +114,11 @@ impl FastRead {
         if self.quorums.can_read(&responders) {
             self.deadline_ms = self.deadline_ms.min(now_ms + GRACE_MS);
         }
-        let remaining_owners = self.quorums.owners_except(&self.failed_owners);
-        (remaining_owners
+        let non_failed_owners = self.quorums.owners_except(&self.failed_owners);
+        (non_failed_owners
             .iter()
             .all(|owner| responders.contains(owner))
-            || !self.quorums.can_read(&remaining_owners))
+            || !self.quorums.can_read(&non_failed_owners))
         .then_some(ReadVerdict::Uncertain)
     }
 

@@ -1,4 +1,5 @@
-//! Tests the stored presence rows, a node's renewal table, and the roster of online ids.
+//! Tests presence, which tracks the ids (usually devices) that are online. Covers the rows that
+//! nodes store for an id, a node's table of renewals, and the roster (the set of online ids).
 
 use super::roster::Roster;
 use super::table::RenewalTable;

@@ -52,9 +52,9 @@ impl Job {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// A hash of the whole job. An archived job is evicted from its group only if this hash still
-    /// matches. So a job that was meanwhile retried and died again stays until its new state is
-    /// archived.
+    /// A hash of the whole job. After a job is archived, it is evicted from its group only if this
+    /// hash is unchanged. This protects a job that was meanwhile retried and died again: it stays
+    /// until its new state is archived.
     pub fn fingerprint(&self) -> Tag {
         Tag(xxhash_rust::xxh3::xxh3_64(self.to_json().as_bytes()))
     }

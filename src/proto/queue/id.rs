@@ -13,8 +13,9 @@ use crate::kv::causal::Dot;
 use crate::kv::object::Stamp;
 use ringfort_base::codec;
 
-/// A 64-bit identifier or hash. The id of a job or take is normally a hash of the row version that
-/// created it. In JSON, a tag is a hex string, because JSON numbers cannot safely hold 64 bits.
+/// A 64-bit identifier or hash. As the id of a job or of a take, it is normally a hash of the row
+/// version in which the job was enqueued or taken. In JSON, a tag is a hex string, because JSON
+/// numbers cannot safely hold 64 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "&str", into = "String")]
 pub struct Tag(pub u64);

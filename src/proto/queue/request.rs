@@ -1,5 +1,5 @@
-//! The requests that nodes send each other about a job queue. None of them changes a job. Their
-//! variants are appended, never reordered.
+//! The requests that nodes send each other about a job queue. No request changes a job. The enums
+//! are encoded by variant index, so add variants only at the end.
 //!
 //! A *row* stores one group of jobs, and is *ready* if its first job may run.
 

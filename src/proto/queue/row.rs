@@ -246,7 +246,7 @@ impl Job {
     }
 
     /// Whether the job's delay, lease or back-off has not ended yet.
-    pub(super) fn is_waiting(&self, now_ms: u64) -> bool {
+    pub(super) fn is_delayed_or_leased(&self, now_ms: u64) -> bool {
         self.wait_period.is_some_and(|wait| now_ms < wait.end_ms())
     }
 
@@ -286,7 +286,7 @@ impl Job {
                     && is_in_the_future(self.enqueued_ms.saturating_sub(ttl_ms), now_ms))
         };
 
-        if self.lease().is_some() && self.is_waiting(now_ms) {
+        if self.lease().is_some() && self.is_delayed_or_leased(now_ms) {
             None
         } else if self.attempts_used >= self.attempts_max {
             Some(CauseOfDeath::Abandoned)
@@ -380,7 +380,7 @@ impl QueueRow {
         // If the clocks disagree on whether the job has expired, delay it instead of starting it or
         // marking it dead.
         if let Some(first_job) = self.jobs.first_mut()
-            && !first_job.is_waiting(now_ms)
+            && !first_job.is_delayed_or_leased(now_ms)
             && first_job
                 .expires_ms()
                 .is_some_and(|expires_ms| expires_ms <= time.latest_ms())
@@ -471,10 +471,10 @@ impl QueueRow {
         self.jobs
             .iter()
             .scan(JobStage::Ready, |stage_of_waiting_jobs, job| {
-                if job.is_waiting(self.time_ms) && job.lease().is_some() {
+                if job.is_delayed_or_leased(self.time_ms) && job.lease().is_some() {
                     return Some(JobStage::Running);
                 }
-                if job.is_waiting(self.time_ms) {
+                if job.is_delayed_or_leased(self.time_ms) {
                     *stage_of_waiting_jobs = JobStage::Delayed;
                 }
                 Some(*stage_of_waiting_jobs)

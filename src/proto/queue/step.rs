@@ -23,7 +23,8 @@ use ringfort_base::backoff::doubled_ms;
 use ringfort_base::checksum;
 use ringfort_base::id::OpId;
 
-/// A back-off doubles up to this length.
+/// A job's back-off doubles with each failure, up to this limit. A longer initial back-off stays as
+/// it is.
 pub const BACKOFF_MS_MAX: u64 = 3_600_000;
 /// How long a job waits after [`Report::Release`] before it can be taken again.
 const RELEASE_PAUSE_MS: u64 = 1_000;
@@ -285,8 +286,8 @@ impl Reply {
 }
 
 impl NewJob {
-    /// A hash of the body, to recognize a repeated put. It omits the options, because a repeat may
-    /// recompute its delay.
+    /// A hash of the body, to recognize a repeated put. The options are not hashed, because a
+    /// repeated put may have a recomputed delay.
     pub(crate) fn digest(&self) -> u64 {
         let (Body::Text(body) | Body::Base64(body)) = &self.body;
         checksum::sha256_u64(&[body.as_bytes()])
@@ -528,7 +529,7 @@ impl QueueRow {
             .jobs
             .iter_mut()
             .take(eligible_job_count)
-            .find(|job| !job.is_waiting(self.time_ms))
+            .find(|job| !job.is_delayed_or_leased(self.time_ms))
         else {
             return Reply::NoChange;
         };
@@ -657,7 +658,8 @@ impl QueueRow {
         let is_selected =
             |job: &Job| targets == TargetJobs::All || targets == TargetJobs::One(job.id);
         if command == JobCommand::RetryNow {
-            let is_delayed = |job: &Job| job.is_waiting(self.time_ms) && job.lease().is_none();
+            let is_delayed =
+                |job: &Job| job.is_delayed_or_leased(self.time_ms) && job.lease().is_none();
             let delayed_jobs = self
                 .jobs
                 .iter_mut()

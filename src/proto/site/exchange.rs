@@ -42,8 +42,8 @@ pub const BATCH_KEYS_MAX: usize = 500;
 /// The most keys in [`BucketDiff::sample_keys`].
 const SAMPLE_KEYS_MAX: usize = 10;
 /// The data format level that every site accepts. At this level, the objects of `map` buckets are
-/// sent without their [add notes](map::AddNotePolicy), which deduplicate counter increments and
-/// need level 4.
+/// sent without the records that deduplicate counter increments ([add notes](map::AddNotePolicy)),
+/// because those records need level 4.
 pub const BASE_FORMAT_LEVEL: FormatLevel = crate::level::LEVEL_ONE;
 /// The stored offset between the sites' clocks is corrected only if it is wrong by more than this.
 /// Each correction costs a write to the cluster's Raft log.
@@ -177,8 +177,8 @@ pub fn is_valid_object(object: &Object, kind: Kind) -> bool {
         && (kind == Kind::Siblings || object.siblings.len() <= 1)
 }
 
-/// Returns how much longer this tombstone must be kept in a bucket that the sites share. The result
-/// is 0 unless it is the tombstone of a `map` value with counters.
+/// Returns how much longer a tombstone must be kept, in a bucket that the sites share. The result
+/// is 0 unless `object` is a deleted `map` value that had counters.
 ///
 /// Such a tombstone records each counter's value at the deletion. A merge subtracts that value from
 /// a counter that the other site has concurrently incremented, so only the increment survives. If
@@ -341,6 +341,7 @@ pub type RequestedComparison = (u64, Result<Vec<BucketDiff>, String>);
 pub enum Call {
     /// Requests the link settings of the invite, and a description of its buckets.
     GetOffer,
+    /// No longer sent. The variant remains so that later variants keep their index.
     Retired1(crate::retired::Retired),
     Status(SiteStatusReport),
     /// Delivers objects to merge. The purge floors are those that the receiver reported before the

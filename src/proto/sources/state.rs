@@ -42,7 +42,7 @@ pub struct Source {
     pub secret: Option<Secret>,
     /// The latest runs, oldest first, one for each scheduled time.
     pub runs: Vec<Run>,
-    /// The failure of the last attempt, ignoring misses. `None` if that attempt succeeded.
+    /// The failure of the last attempt that was not a miss. `None` if that attempt succeeded.
     pub last_failure: Option<ImportFailure>,
     /// The number of consecutive misses: attempts that could not start the import.
     pub consecutive_misses: u32,
@@ -57,9 +57,9 @@ pub struct SourceImportState {
     /// remove too many keys.
     pub blocked_file: Option<FileHash>,
     pub approved_file: Option<FileHash>,
-    /// The bucket's key count before the first blocked import. The percentage of keys that a file
-    /// would remove is computed from this count. The current count would understate the percentage,
-    /// because a blocked import may still add rows.
+    /// The bucket's key count before the first blocked import. It is the base for the percentage of
+    /// keys that a file would remove. A blocked import may still add rows, so using the current
+    /// count would understate that percentage.
     pub key_count_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,

@@ -351,7 +351,7 @@ fn bad_file_fails_at_once_but_unreachable_source_only_after_all_nodes_tried() {
 }
 
 #[test]
-fn mirror_blocks_an_import_that_removes_too_many_rows() {
+fn a_mirror_import_that_removes_too_many_rows_needs_approval() {
     let approval_reason = |bucket_key_count, missing_key_count, max_removed_percent| {
         MirrorComparison {
             file_row_count: 5,

@@ -167,7 +167,7 @@ impl Definition {
     pub fn to_document(&self) -> Document {
         let (every, cron, zone) = match self.schedule.clone() {
             Schedule::Every { interval_ms } => {
-                (Some(units::short_duration(interval_ms)), None, None)
+                (Some(units::exact_duration(interval_ms)), None, None)
             }
             Schedule::Cron { expression, zone } => (None, Some(expression), Some(zone)),
             Schedule::Always => return Document::continuous(),
@@ -179,10 +179,10 @@ impl Definition {
             always: false,
             on: Some(self.runs_on),
             call: self.call_target.clone(),
-            late: Some(units::short_duration(self.start_delay_ms_max)),
+            late: Some(units::exact_duration(self.start_delay_ms_max)),
             overlap: Some(self.overlap),
             tries: Some(self.attempts_max),
-            limit: Some(units::short_duration(self.time_limit_ms)),
+            limit: Some(units::exact_duration(self.time_limit_ms)),
         }
     }
 
@@ -208,8 +208,8 @@ pub fn parse_duration_in_range(
         return Ok(duration_ms);
     }
 
-    let min_text = units::short_duration(*range.start());
-    let max_text = units::short_duration(*range.end());
+    let min_text = units::exact_duration(*range.start());
+    let max_text = units::exact_duration(*range.end());
     Err(TaskError::invalid(
         field,
         format!("`{text}` is not between {min_text} and {max_text}"),

@@ -6,8 +6,8 @@ use super::definition::Definition;
 use super::ledger::{LedgerOutcome, RunResult};
 use super::state::Task;
 
-/// A run counts as failing if, this long after its scheduled time, its attempts have all failed to
-/// reach the program. Without this rule, the failure would show only much later, when the run is
+/// A run counts as failing if none of its attempts has reached the program this long after the
+/// scheduled time. Without this rule, the failure would show only much later, when the run is
 /// abandoned.
 const REACH_TIMEOUT_MS: u64 = 60_000;
 /// A continuous task is restarted at once after a failure. It counts as failing after this many
@@ -19,8 +19,9 @@ const RESTART_WINDOW_MS: u64 = 10 * 60_000;
 /// for a service manager to restart the program.
 const RESTART_GRACE_MS: u64 = 30_000;
 
-/// Describes the exit status or signal number that `ringfort alone` puts at the start of a result's
-/// `note`. Returns `None` if the note begins with neither. The rest of the note is never quoted.
+/// Describes the exit status or signal number at the start of a result's `note`, where the process
+/// runner `ringfort alone` records it. Returns `None` if the note begins with neither. The rest of
+/// the note is never quoted.
 fn describe_exit(note: &str) -> Option<String> {
     let number_after = |prefix| {
         note.strip_prefix(prefix)?

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
-/// The maximum number of cron ticks in one [`Ticks`] series, which is one row of a task's history.
-/// The limit exists because the scheduler cannot handle heartbeats while it enumerates ticks.
+/// The maximum number of cron ticks in one [`Ticks`] series. A series is recorded as one row of a
+/// task's history. The limit exists because the scheduler cannot handle heartbeats while it
+/// enumerates ticks.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// This enum is persisted by variant index, so add variants only at the end.
@@ -124,7 +125,7 @@ impl std::fmt::Display for Schedule {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Every { interval_ms } => {
-                write!(f, "every {}", units::short_duration(*interval_ms))
+                write!(f, "every {}", units::exact_duration(*interval_ms))
             }
             Self::Cron { expression, zone } => write!(f, "{expression} in {zone}"),
             Self::Always => f.write_str("always"),
@@ -204,7 +205,7 @@ impl ZonedCron {
     }
 }
 
-/// Formats a tick as programs receive it: `2026-12-19T01:00:00Z`.
+/// Formats a tick as an RFC 3339 time in UTC, such as `2026-12-19T01:00:00Z`.
 pub fn format_tick(tick_ms: u64) -> String {
     time::rfc3339(tick_ms).replace(".000Z", "Z")
 }

@@ -3,8 +3,9 @@
 //! commits the commands that it returns. The scheduler's own state is not replicated.
 //!
 //! A *tick* is a time at which a task should run, and a task's *cursor* is the last tick that was
-//! handled. A *program* is a user's external process. An attempt's *holder* is the node or program
-//! that runs it. An attempt's *fence* is its fencing token.
+//! handled. A *run* is the work for one tick, and may take several attempts. A *program* is a
+//! user's external process. An attempt's *holder* is the node or program that runs it. An attempt's
+//! *fence* is its fencing token.
 //!
 //! Each heartbeat grants the holder a *lease*: the right to work for nine tenths of the holder's
 //! heartbeat timeout. These rules ensure that a lease expires before its attempt is revoked:
@@ -701,15 +702,17 @@ impl TaskTimers {
         Ok(decision)
     }
 
-    /// Returns the decision that has to be recorded before another attempt begins, if any.
+    /// Returns a state change that is due, if any, such as expiring an attempt or recording missed
+    /// ticks. It must be committed before another attempt begins.
     fn overdue_decision(&mut self, task: &Task, now: LeaderClocks) -> Option<Decision> {
         let definition = &task.definition;
         if let Some((schedule, after_ms, until_ms)) = &task.replaced_schedule {
-            let first_ms = schedule
+            let first_tick_ms = schedule
                 .next_tick_after(*after_ms)
-                .filter(|first_ms| first_ms <= until_ms);
+                .filter(|first_tick_ms| first_tick_ms <= until_ms);
             return Some(Decision::CloseSchedule {
-                due: first_ms.map(|first_ms| schedule.due_ticks(first_ms, *until_ms)),
+                due: first_tick_ms
+                    .map(|first_tick_ms| schedule.due_ticks(first_tick_ms, *until_ms)),
             });
         }
 
@@ -731,10 +734,10 @@ impl TaskTimers {
                         || (task.is_paused && !is_manual));
                 let must_stop = self.must_stop(task, now);
                 let heartbeat_age_ms = now.monotonic_ms.saturating_sub(self.last_renewal_ms);
-                let has_no_successor = definition.runs_continuously()
+                let is_takeover_overdue = definition.runs_continuously()
                     && heartbeat_age_ms >= attempt.holder.timeout_ms() + TAKEOVER_GRACE_MS;
                 if self.timeout_left_ms(attempt, now) == 0
-                    && (is_last_attempt || must_stop || has_no_successor)
+                    && (is_last_attempt || must_stop || is_takeover_overdue)
                 {
                     self.is_revoked = true;
                     let note = if must_stop && !definition.runs_continuously() {
@@ -795,9 +798,10 @@ impl TaskTimers {
             return Some(Decision::RewindCursor);
         }
 
-        // If the clock has jumped forward again after a rewind, restore the old cursor. Do it at
-        // once, because a second rewind would overwrite the saved value. A decision to skip zero
-        // ticks at `cursor_ms` moves the cursor there.
+        // `RewindCursor` moves the cursor back after a backward clock step, and saves the old
+        // cursor. If the clock has since jumped forward again, restore the saved cursor at once,
+        // because a second rewind would overwrite it. Skipping zero ticks at `cursor_ms` moves the
+        // cursor there.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";
@@ -872,6 +876,6 @@ impl TaskTimers {
 pub fn time_limit_note(limit_ms: u64) -> String {
     format!(
         "it did not end within its limit of {}",
-        units::short_duration(limit_ms)
+        units::exact_duration(limit_ms)
     )
 }

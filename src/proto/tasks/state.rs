@@ -168,6 +168,8 @@ pub enum TaskChange {
     TrimLedger {
         last_copied_row: u64,
     },
+    /// Applies a decision of the scheduler, if `leader` and the task's `revision` are still
+    /// current.
     Decide {
         leader: Leader,
         revision: u64,
@@ -246,7 +248,7 @@ impl TaskCommand {
 }
 
 impl Tasks {
-    /// Whether this cluster ever had a task or a program.
+    /// Whether this cluster has ever had a task or a session of an external program.
     pub fn was_ever_used(&self) -> bool {
         self.revision > 0 || self.leader.is_some()
     }
@@ -327,8 +329,8 @@ impl Tasks {
     /// [`TaskChange::RunNow`] would be refused.
     pub(crate) fn queue_run(&mut self, name: &str, at_ms: u64) -> Result<Applied, TaskError> {
         let mut task = self.find(name)?.clone();
-        // An odd number of milliseconds never equals a tick, which is a whole second. The time must
-        // also differ from `handled_request_ms`, or this request would count as handled.
+        // Make the request time odd, so that it never equals a tick, which is a whole second. The
+        // time must also differ from `handled_request_ms`, or this request would count as handled.
         task.requested_ms = if at_ms | 1 == task.handled_request_ms {
             task.handled_request_ms + 2
         } else {
@@ -530,8 +532,9 @@ impl Task {
         self.restored_cursor_ms(now_ms).unwrap_or(self.cursor_ms)
     }
 
-    /// Returns the cursor from before the last rewind, if the clock has since jumped forward past
-    /// that cursor. Such a jump shows that the rewind was caused by a wrong clock.
+    /// Returns the cursor from before the last rewind, if that rewind must be undone. This is the
+    /// case once the clock has jumped forward past the old cursor, which shows that the clock was
+    /// wrong at the rewind.
     pub fn restored_cursor_ms(&self, now_ms: u64) -> Option<u64> {
         if !(self.cursor_ms + 1..=now_ms).contains(&self.cursor_before_rewind_ms) {
             return None;

@@ -127,7 +127,7 @@ impl TestLeader {
 
     /// Sets the clock to `wall_ms`, and completes the run that is due, if any. Returns that run's
     /// tick (scheduled time).
-    fn run_at(&mut self, wall_ms: u64) -> Option<u64> {
+    fn run_due_task_at(&mut self, wall_ms: u64) -> Option<u64> {
         self.set_clock(wall_ms);
         let lease = self.take_attempt("a")?;
         self.report_success(lease.fence).unwrap();
@@ -150,14 +150,14 @@ fn after_downtime_only_the_latest_tick_runs_unless_it_is_too_late() {
     for (schedule_field, schedule) in [("every", "10m"), ("cron", "*/10 * * * *")] {
         let mut leader = TestLeader::new(json!({ schedule_field: schedule }));
         assert_eq!(
-            leader.run_at(START_MS + 245 * MINUTE_MS),
+            leader.run_due_task_at(START_MS + 245 * MINUTE_MS),
             Some(START_MS + 240 * MINUTE_MS)
         );
         assert_eq!(leader.ledger_summary(), [("missed", 23), ("ok", 1)]);
         let mut leader = TestLeader::new(json!({ schedule_field: schedule, "late": "4m" }));
         assert_eq!(
             (
-                leader.run_at(START_MS + 245 * MINUTE_MS),
+                leader.run_due_task_at(START_MS + 245 * MINUTE_MS),
                 leader.ledger_summary()
             ),
             (None, vec![("missed", 24)])
@@ -182,17 +182,17 @@ fn run_interrupted_by_a_long_outage_is_abandoned_for_the_latest_tick() {
 #[test]
 fn a_backward_clock_step_repeats_no_tick() {
     let mut leader = TestLeader::new(json!({ "every": "10m" }));
-    assert!(leader.run_at(START_MS + 10 * MINUTE_MS).is_some());
+    assert!(leader.run_due_task_at(START_MS + 10 * MINUTE_MS).is_some());
     for step_back_ms in [MINUTE_MS, 1440 * MINUTE_MS, 26 * YEAR_MS] {
-        assert_eq!(leader.run_at(START_MS - step_back_ms), None);
+        assert_eq!(leader.run_due_task_at(START_MS - step_back_ms), None);
         assert_eq!(
-            leader.run_at(START_MS + 11 * MINUTE_MS),
+            leader.run_due_task_at(START_MS + 11 * MINUTE_MS),
             None,
             "{step_back_ms}"
         );
     }
     assert_eq!(
-        leader.run_at(START_MS + 20 * MINUTE_MS),
+        leader.run_due_task_at(START_MS + 20 * MINUTE_MS),
         Some(START_MS + 20 * MINUTE_MS)
     );
 }
@@ -207,12 +207,12 @@ fn every_tick_runs_on_time_after_a_start_with_a_clock_that_was_ahead() {
             YEAR_MS,
         ] {
             let mut leader = TestLeader::new(json!({ "every": every }));
-            leader.run_at(START_MS + ahead_ms);
-            assert_eq!(leader.run_at(START_MS + MINUTE_MS), None);
+            leader.run_due_task_at(START_MS + ahead_ms);
+            assert_eq!(leader.run_due_task_at(START_MS + MINUTE_MS), None);
             for tick_ms in (1..400).map(|tick_number| START_MS + tick_number * interval_ms) {
                 leader.advance_secs(1);
                 assert_eq!(
-                    leader.run_at(tick_ms),
+                    leader.run_due_task_at(tick_ms),
                     Some(tick_ms),
                     "every {every}, {ahead_ms} ms ahead"
                 );
@@ -234,7 +234,7 @@ fn a_task_runs_while_the_clock_is_behind_and_misses_no_tick_after_its_correction
             START_MS + 20 * MINUTE_MS,
         ];
         assert_eq!(
-            times_ms.map(|at_ms| leader.run_at(at_ms) == Some(at_ms)),
+            times_ms.map(|at_ms| leader.run_due_task_at(at_ms) == Some(at_ms)),
             [true, false, true, false, true]
         );
         assert_eq!(
@@ -255,7 +255,7 @@ fn a_nightly_tick_is_not_repeated_after_a_backward_clock_step() {
     let mut leader = TestLeader::new(json!({ "cron": "0 2 * * *" }));
     let tick_ms = START_MS + 120 * MINUTE_MS;
     assert_eq!(
-        [tick_ms, START_MS, tick_ms, tick_ms + DAY_MS].map(|at_ms| leader.run_at(at_ms)),
+        [tick_ms, START_MS, tick_ms, tick_ms + DAY_MS].map(|at_ms| leader.run_due_task_at(at_ms)),
         [Some(tick_ms), None, None, Some(tick_ms + DAY_MS)]
     );
 }
@@ -263,10 +263,10 @@ fn a_nightly_tick_is_not_repeated_after_a_backward_clock_step() {
 #[test]
 fn the_schedule_is_rewound_after_the_clock_was_ten_years_ahead() {
     let mut leader = TestLeader::new(json!({ "cron": "0 0 * * *" }));
-    assert!(leader.run_at(START_MS + 10 * YEAR_MS).is_some());
-    assert_eq!(leader.run_at(START_MS + MINUTE_MS), None);
+    assert!(leader.run_due_task_at(START_MS + 10 * YEAR_MS).is_some());
+    assert_eq!(leader.run_due_task_at(START_MS + MINUTE_MS), None);
     assert_eq!(
-        leader.run_at(START_MS + 1440 * MINUTE_MS),
+        leader.run_due_task_at(START_MS + 1440 * MINUTE_MS),
         Some(START_MS + 1440 * MINUTE_MS)
     );
     assert_eq!(
@@ -334,12 +334,15 @@ fn overlapping_tick_is_skipped_or_waits_and_paused_ticks_share_one_ledger_row() 
         leader.take_attempt("a").unwrap();
         leader.advance_secs(61);
         leader.report_success(1).unwrap();
-        assert_eq!(leader.run_at(leader.clocks.wall_ms), expected_tick_ms);
+        assert_eq!(
+            leader.run_due_task_at(leader.clocks.wall_ms),
+            expected_tick_ms
+        );
         leader
             .tasks
             .apply(TaskChange::Pause.into_command("t"))
             .unwrap();
-        assert_eq!(leader.run_at(START_MS + 9 * MINUTE_MS), None);
+        assert_eq!(leader.run_due_task_at(START_MS + 9 * MINUTE_MS), None);
         let at_ms = leader.clocks.wall_ms;
         leader
             .tasks
@@ -347,7 +350,7 @@ fn overlapping_tick_is_skipped_or_waits_and_paused_ticks_share_one_ledger_row() 
             .unwrap();
         assert_eq!(
             (
-                leader.run_at(leader.clocks.wall_ms),
+                leader.run_due_task_at(leader.clocks.wall_ms),
                 &leader.ledger_summary()[2..]
             ),
             (None, &[("skipped", 7)][..])
@@ -393,7 +396,7 @@ fn redefinition_records_pending_ticks_and_may_raise_the_fencing_token() {
             at_ms: leader.clocks.wall_ms,
         })
         .unwrap();
-    leader.run_at(START_MS + 60 * MINUTE_MS).unwrap();
+    leader.run_due_task_at(START_MS + 60 * MINUTE_MS).unwrap();
     assert_eq!(
         (leader.ledger_summary(), leader.task().fence),
         (vec![("skipped", 1), ("ok", 1)], 71)
@@ -437,7 +440,7 @@ fn limits_apply_to_number_of_tasks_and_start_rate_and_pending_ledger_rows() {
     for tick_number in 1..=100 {
         leader.advance_secs(1);
         leader
-            .run_at(START_MS + tick_number * 10 * MINUTE_MS)
+            .run_due_task_at(START_MS + tick_number * 10 * MINUTE_MS)
             .unwrap();
     }
     assert_eq!(

@@ -20,8 +20,8 @@ pub const LINGER_MS: u64 = 15_000;
 /// it reconnects.
 const LINGERING_PREFIXES_MAX: usize = 16_384;
 
-/// The next message for a client, with the event number that the client then passes as
-/// `last_seen_number`.
+/// The next message for a client. Each variant holds an event number, which the client passes as
+/// `last_seen_number` to get the following message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NextEvent<E> {
     Reset(u64),

@@ -23,6 +23,7 @@ const VERSION_CLOCK_REFRESH_MS: u64 = 50;
 pub(super) struct VersionClock {
     /// The difference between the cached time and the monotonic clock, in wrapping arithmetic.
     offset_ms: AtomicU64,
+    /// When the cached time must be refreshed, on the monotonic clock.
     valid_until_ms: AtomicU64,
     /// Whether this node has learned the cluster's time at least once since it started.
     has_cluster_time: AtomicBool,
@@ -136,9 +137,8 @@ impl Cluster {
         }
     }
 
-    /// How far this node's clock may be behind the cluster's time. Add the result to any expiry
-    /// time computed from the local clock, which would otherwise be too early in the cluster's
-    /// time.
+    /// How far this node's clock may be behind the cluster's time. Add the result to an expiry time
+    /// that is computed from the local clock. Otherwise the expiry could come too early.
     pub fn local_clock_lag_ms(&self) -> u64 {
         match self.time() {
             Some(time) if time.uncertainty_ms > 0 => {
@@ -148,8 +148,8 @@ impl Cluster {
         }
     }
 
-    /// Whether this node knows the clocks of all data-owning nodes, or has given up waiting for
-    /// them. It gives up once it has run for `TASK_POLL_DELAY_MS_MAX`, so that unreachable nodes
+    /// Whether this node knows the clocks of all data-owning nodes, or has stopped waiting for
+    /// them. It stops waiting `RUNNER_POLL_DELAY_MS_MAX` after its start, so that unreachable nodes
     /// cannot block the caller forever.
     pub fn has_waited_for_clocks(&self) -> bool {
         if time::millis(self.started_at.elapsed()) > RUNNER_POLL_DELAY_MS_MAX {

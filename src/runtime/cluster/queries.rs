@@ -62,8 +62,8 @@ pub fn json_response(document: &impl Serialize) -> DiagnosisResponse {
     })
 }
 
-/// Whether a peer can decode this query only if its release supports format level 4. A format level
-/// is a version of the stored and transmitted data formats.
+/// Whether this query was introduced with format level 4, so that peers on older releases cannot
+/// decode it. A format level is a version of the stored and transmitted data formats.
 fn needs_format_level_4(query: &DiagnosisQuery) -> bool {
     matches!(
         query,

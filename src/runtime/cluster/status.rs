@@ -86,7 +86,7 @@ impl Cluster {
 
     /// The members that have just joined the cluster, and have sent no message to this node yet.
     /// The failure detector counts them as down, but they are probably still starting.
-    pub fn arriving_nodes(&self) -> BTreeSet<NodeId> {
+    pub fn just_joined_nodes(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
         let peers = self.peer_status();
         let now_ms = MonotonicTime::now().as_millis();
@@ -106,10 +106,11 @@ impl Cluster {
             .collect()
     }
 
-    /// The live nodes and the [arriving nodes](Self::arriving_nodes). Use this set to decide which
-    /// nodes to report as down. For routing and planning, use [`Self::live_nodes`].
-    pub fn live_or_arriving(&self) -> BTreeSet<NodeId> {
-        &self.live_nodes() | &self.arriving_nodes()
+    /// The live nodes, and the members that have just joined and are probably still starting. Use
+    /// this set to decide which nodes to report as down. For routing and planning, use
+    /// [`Self::live_nodes`].
+    pub fn live_or_just_joined_nodes(&self) -> BTreeSet<NodeId> {
+        &self.live_nodes() | &self.just_joined_nodes()
     }
 
     /// The members that are up and not drained. An operator drains a node to direct clients to
@@ -141,9 +142,10 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the peers that this node cannot reach, if the live nodes form a quorum but the
-    /// reachable ones do not. Clients should then use another node. Otherwise returns an empty set.
-    pub fn needed_unreachable_nodes(&self) -> BTreeSet<NodeId> {
+    /// The peers whose broken links keep this node from reaching a quorum. Empty unless the live
+    /// nodes form a quorum and the reachable ones do not. If it is not empty, clients should use
+    /// another node.
+    pub fn unreachable_nodes_blocking_quorum(&self) -> BTreeSet<NodeId> {
         let unreachable_nodes = self.unreachable_nodes();
         let state = self.control.state();
         let live_nodes = self.live_nodes();
@@ -209,8 +211,8 @@ impl Cluster {
         self.local_report.lock().load
     }
 
-    /// The codes of the alarms about this node, plus the impaired flag if other nodes should take
-    /// over its work.
+    /// The codes of the alarms about this node. If the node is impaired, the set also has a flag
+    /// that asks other nodes to take over its work.
     pub fn local_alarms(&self) -> CodeSet {
         let alarms = self.local_report.lock().alarms;
         if self.is_impaired() {
@@ -297,7 +299,8 @@ pub fn are_all_partitions_synced(state: &State) -> bool {
         .all(|(_, assignment)| assignment.next.is_none() && is_list_synced(&assignment.current))
 }
 
-/// A member's drain, unless it has expired by this node's wall clock.
+/// The operator's order to direct clients away from `member`. `None` if there is none, or if it has
+/// expired by this node's wall clock.
 pub fn active_drain_of(member: &Member) -> Option<Drain> {
     let drain = member.drain.as_ref()?;
     match drain.until_ms {

@@ -62,8 +62,8 @@ pub trait PeerTransport: Send + Sync + 'static {
     /// The time since anything arrived from a member. `None` if nothing ever did.
     fn time_since_received(&self, from: NodeId) -> Option<Duration>;
 
-    /// Whether this node has failed to open the `Lane::Foreground` channel to a member. This node
-    /// may still receive messages from that member.
+    /// Whether this node has failed to open its `Lane::Foreground` connection to a member. This
+    /// node may still receive messages from that member.
     fn has_connect_failed(&self, to: NodeId) -> bool;
 
     /// The bytes that are queued for sending, summed over all members.
@@ -73,5 +73,6 @@ pub trait PeerTransport: Send + Sync + 'static {
     fn set_identity(&self, identity: &PeerIdentity) -> std::io::Result<()>;
 }
 
-/// The result of a forwarded write, and the owner that reported it.
+/// The reply to a write that was forwarded to an owner (a replica of the key): that owner's id, and
+/// the outcome.
 pub type ForwardReply = (NodeId, WriteOutcome);

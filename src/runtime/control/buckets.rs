@@ -71,8 +71,9 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // If `base_state` is set, the caller's commands are already conditional on that state, and
-        // the caller handles conflicts itself. So skip the retry loop of `Self::edit`.
+        // A caller with a `base_state` does its own optimistic concurrency control: its commands
+        // are conditional on that snapshot, and it handles conflicts itself. So skip the retry loop
+        // of `Self::edit`.
         if caller.base_state.is_some() {
             self.raft.catch_up().await?;
             return self.try_put_bucket(caller, name, options).await;

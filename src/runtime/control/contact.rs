@@ -23,7 +23,7 @@ const CONTACT_AGE_MAX: Duration = Duration::from_secs(2);
 /// How long an operator's or admin's request normally waits for contact. This covers a typical
 /// leader election, yet lets a refused client get its response within two seconds. The wait is
 /// extended while large Raft log entries are arriving.
-const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
+const CONTACT_WAIT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the request is admitted without recent contact with the Raft group.
 fn is_exempt_from_contact(caller: &Caller, required_rights: Need) -> bool {
@@ -52,8 +52,9 @@ impl Control {
     /// copy of tokens and users may be that old.
     #[must_use]
     pub fn contact_age_if_stale(&self) -> Option<Duration> {
-        // Every request calls this function, so the expiry of a recent contact is cached. The cache
-        // uses `BootTime`, which keeps running during a suspend.
+        // Every request calls this function, so the time until which the last contact counts as
+        // recent is cached. It is a `BootTime`, whose clock keeps running while the machine is
+        // suspended.
         let now = BootTime::now();
         if now < BootTime::from_millis(self.contact_fresh_until_ms.load(Ordering::Relaxed)) {
             return None;
@@ -97,7 +98,7 @@ impl Control {
 
         let wait_started_at = time::mono();
         while self.contact_age_if_stale().is_some() {
-            if wait_started_at.elapsed() >= CONTROL_CONTACT_TIMEOUT
+            if wait_started_at.elapsed() >= CONTACT_WAIT_TIMEOUT
                 && !self.raft.should_extend_wait(wait_started_at)
             {
                 return Err(NodeError::NoContact {
@@ -118,7 +119,7 @@ mod tests {
     use ringfort_proto::access::scope::{Need, Scope};
 
     #[test]
-    fn only_operator_and_admin_actions_need_contact_and_the_owner_is_exempt() {
+    fn only_operator_and_admin_actions_need_contact_and_local_callers_are_exempt() {
         let admin_via = |via| Caller {
             via,
             scopes: [Scope::Admin].into(),

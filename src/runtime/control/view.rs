@@ -165,8 +165,8 @@ impl View {
         }
     }
 
-    /// How much longer this tombstone must be retained, even if the second site has already
-    /// received it. The result is 0 unless the bucket is replicated with a second site.
+    /// Returns the remaining retention time of the tombstone `object`, or 0 if its bucket is not
+    /// replicated with a second site. The time applies even if that site already has the tombstone.
     pub fn tombstone_retention_left_ms(
         &self,
         key: &IndexKey,
@@ -186,12 +186,12 @@ impl View {
         }
     }
 
-    /// Returns the namespace of an `Idempotency-Key`. It consists of the bucket and the key that is
-    /// written.
+    /// Returns the scope within which the `Idempotency-Key` header of a write must be unique. The
+    /// scope consists of the bucket and the data key.
     ///
     /// The bucket is identified by the hash of its name, which is the same at a second site, so
     /// that site recognises a retry too. Older buckets, which are not in `name_hashes`, are still
-    /// identified by id. Changing their namespace would make a retried write look new, and apply
+    /// identified by id. If their scope changed, a retried write would look new and be applied
     /// twice.
     pub fn idempotency_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {

@@ -24,6 +24,8 @@ pub fn apply_at_startup() {
     set_clock_offsets(number_after(&read_drill_file(Path::new(&path)), "age="), 0);
 }
 
+/// Sets both clocks `elapsed_s` ahead of the real time. `clock_error_s` shifts only the wall clock,
+/// to simulate a wrong clock.
 pub(super) fn set_clock_offsets(elapsed_s: u32, clock_error_s: i64) {
     let mut elapsed_ms = SIMULATED_ELAPSED_MS.lock();
     *elapsed_ms = u64::from(elapsed_s) * 1000;

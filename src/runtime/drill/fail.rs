@@ -28,7 +28,7 @@ static PANIC_IN_BODY_PRODUCER: AtomicBool = AtomicBool::new(false);
 static DEADLOCK_MUTEX: Mutex<()> = Mutex::new(());
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum DrillFailure {
+enum InjectedFailure {
     PanicRequest,
     /// Panics while a response body is being sent.
     PanicBody,
@@ -44,41 +44,41 @@ enum DrillFailure {
     Loop,
 }
 
-const FAILURES_BY_KEYWORD: [(&str, DrillFailure); 10] = [
-    ("panic-request", DrillFailure::PanicRequest),
-    ("panic-body", DrillFailure::PanicBody),
-    ("panic-feed", DrillFailure::PanicFeed),
-    ("panic-task", DrillFailure::PanicTask),
-    ("abort", DrillFailure::Abort),
-    ("segv", DrillFailure::Segv),
-    ("deadlock", DrillFailure::Deadlock),
-    ("exit1", DrillFailure::Exit1),
-    ("oom", DrillFailure::Oom),
-    ("exit1-always", DrillFailure::Loop),
+const FAILURES_BY_KEYWORD: [(&str, InjectedFailure); 10] = [
+    ("panic-request", InjectedFailure::PanicRequest),
+    ("panic-body", InjectedFailure::PanicBody),
+    ("panic-feed", InjectedFailure::PanicFeed),
+    ("panic-task", InjectedFailure::PanicTask),
+    ("abort", InjectedFailure::Abort),
+    ("segv", InjectedFailure::Segv),
+    ("deadlock", InjectedFailure::Deadlock),
+    ("exit1", InjectedFailure::Exit1),
+    ("oom", InjectedFailure::Oom),
+    ("exit1-always", InjectedFailure::Loop),
 ];
 
 /// Triggers each failure once, when its keyword appears in the fault-injection file.
 pub(super) struct FailureTrigger {
     node: NodeId,
     /// The failures that the file named at the last poll.
-    last_seen_failures: BTreeSet<DrillFailure>,
+    last_seen_failures: BTreeSet<InjectedFailure>,
 }
 
 impl FailureTrigger {
     /// Ignores the keywords that are already in the file, because they were meant for the previous
     /// process. Only `exit1-always` still triggers.
-    pub(super) fn new(text: &str, node: NodeId) -> Self {
-        let mut last_seen_failures = named_failures(text, node);
-        last_seen_failures.remove(&DrillFailure::Loop);
+    pub(super) fn new(file_text: &str, node: NodeId) -> Self {
+        let mut last_seen_failures = named_failures(file_text, node);
+        last_seen_failures.remove(&InjectedFailure::Loop);
         Self {
             node,
             last_seen_failures,
         }
     }
 
-    /// Causes each failure whose keyword was added since the last call.
-    pub(super) fn trigger_new(&mut self, text: &str) {
-        let current_failures = named_failures(text, self.node);
+    /// Triggers each failure whose keyword was added to the file since the last call.
+    pub(super) fn trigger_new(&mut self, file_text: &str) {
+        let current_failures = named_failures(file_text, self.node);
         for failure in current_failures.difference(&self.last_seen_failures) {
             cause_failure(*failure);
         }
@@ -86,8 +86,8 @@ impl FailureTrigger {
     }
 }
 
-fn named_failures(text: &str, node: NodeId) -> BTreeSet<DrillFailure> {
-    keywords_for(node, text)
+fn named_failures(file_text: &str, node: NodeId) -> BTreeSet<InjectedFailure> {
+    keywords_for(node, file_text)
         .split_whitespace()
         .filter_map(|word| FAILURES_BY_KEYWORD.iter().find(|(name, _)| *name == word))
         .map(|(_, failure)| *failure)
@@ -126,20 +126,20 @@ fn take_flag(flag: &AtomicBool) -> bool {
 }
 
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
-fn cause_failure(failure: DrillFailure) {
+fn cause_failure(failure: InjectedFailure) {
     tracing::warn!(?failure, "a drill makes this node fail");
     match failure {
-        DrillFailure::PanicRequest => PANIC_IN_REQUEST.store(true, Ordering::SeqCst),
-        DrillFailure::PanicBody => PANIC_IN_BODY.store(true, Ordering::SeqCst),
-        DrillFailure::PanicFeed => PANIC_IN_BODY_PRODUCER.store(true, Ordering::SeqCst),
-        DrillFailure::PanicTask => drop(worker::spawn("drilled task", async {
+        InjectedFailure::PanicRequest => PANIC_IN_REQUEST.store(true, Ordering::SeqCst),
+        InjectedFailure::PanicBody => PANIC_IN_BODY.store(true, Ordering::SeqCst),
+        InjectedFailure::PanicFeed => PANIC_IN_BODY_PRODUCER.store(true, Ordering::SeqCst),
+        InjectedFailure::PanicTask => drop(worker::spawn("drilled task", async {
             panic!("a drill made this task panic")
         })),
-        DrillFailure::Abort => std::process::abort(),
-        DrillFailure::Segv => memory::segfault(),
-        DrillFailure::Deadlock => block_all_threads(),
-        DrillFailure::Exit1 | DrillFailure::Loop => exit::die_for_injected_fault(),
-        DrillFailure::Oom => exhaust_memory(),
+        InjectedFailure::Abort => std::process::abort(),
+        InjectedFailure::Segv => memory::segfault(),
+        InjectedFailure::Deadlock => block_all_threads(),
+        InjectedFailure::Exit1 | InjectedFailure::Loop => exit::die_for_injected_fault(),
+        InjectedFailure::Oom => exhaust_memory(),
     }
 }
 
@@ -191,31 +191,31 @@ fn exhaust_memory() {
 
 #[cfg(test)]
 mod tests {
-    use super::{DrillFailure, FailureTrigger, named_failures};
+    use super::{FailureTrigger, InjectedFailure, named_failures};
     use ringfort_base::id::NodeId;
 
     #[test]
     fn only_the_named_node_fails_and_keywords_present_at_start_are_ignored() {
-        let failures_in = |text| {
-            named_failures(text, NodeId(2))
+        let failures_in = |file_text| {
+            named_failures(file_text, NodeId(2))
                 .into_iter()
                 .collect::<Vec<_>>()
         };
         assert_eq!(
             failures_in("bulk abort@2 segv@1 loss=5 oom nonsense@2"),
-            [DrillFailure::Abort, DrillFailure::Oom]
+            [InjectedFailure::Abort, InjectedFailure::Oom]
         );
         assert_eq!(failures_in("abort@22 abort@ @2"), []);
         let trigger_at_start = FailureTrigger::new("abort@2 exit1-always@2", NodeId(2));
         assert!(
             trigger_at_start
                 .last_seen_failures
-                .contains(&DrillFailure::Abort)
+                .contains(&InjectedFailure::Abort)
         );
         assert!(
             !trigger_at_start
                 .last_seen_failures
-                .contains(&DrillFailure::Loop)
+                .contains(&InjectedFailure::Loop)
         );
     }
 }

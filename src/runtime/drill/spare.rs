@@ -31,7 +31,7 @@ pub(super) fn apply_keywords(text: &str) {
 }
 
 /// Whether the black box is disabled. It then neither sends logs to peers nor samples metrics.
-pub fn skips_blackbox() -> bool {
+pub fn is_black_box_off() -> bool {
     IS_BLACK_BOX_OFF.load(Ordering::Relaxed)
 }
 

@@ -58,8 +58,9 @@ pub struct RequestExtremes {
     /// A request must be slower than this to be listed. It is 0 until the current list is full, and
     /// then the duration of the fastest listed request.
     threshold_us: AtomicU64,
-    /// The lists of the current period and the previous period. `key_counts` has the same order.
+    /// The slowest requests of the current period (index 0) and the previous period (index 1).
     slow_requests: Mutex<[Vec<SlowRequest>; 2]>,
+    /// The sample count of each key, in the current period and the previous period.
     key_counts: Mutex<[BTreeMap<BucketAndKey, u64>; 2]>,
 }
 
@@ -90,7 +91,7 @@ pub fn keep_slowest(requests: &mut Vec<SlowRequest>) {
 impl RequestExtremes {
     /// Whether a request of this duration may enter the list of the slowest requests.
     #[inline]
-    pub fn may_be_slow(&self, duration: Duration) -> bool {
+    pub fn may_be_among_slowest(&self, duration: Duration) -> bool {
         duration >= const { Duration::from_micros(SLOW_REQUEST_US_MIN) }
             && duration.as_micros() > u128::from(self.threshold_us.load(Ordering::Relaxed))
     }

@@ -132,20 +132,24 @@ impl OutboundConnector {
             return Ok(cached);
         }
 
-        let configured_cas = self.authorities.clone();
-        let load_cas = move || match configured_cas {
+        let configured_authorities = self.authorities.clone();
+        let load_authorities = move || match configured_authorities {
             // If CAs are configured, the system's trust store is optional, because a container may
             // have none.
-            Some(configured_cas) => roots::load(Some(&configured_cas))
-                .map(|configured_cas| {
-                    [configured_cas, roots::load(None).unwrap_or_default()].concat()
+            Some(configured_authorities) => roots::load(Some(&configured_authorities))
+                .map(|configured_authorities| {
+                    [
+                        configured_authorities,
+                        roots::load(None).unwrap_or_default(),
+                    ]
+                    .concat()
                 })
                 .map_err(CallError::ConfiguredAuthorities),
             None => roots::load(None).map_err(CallError::SystemAuthorities),
         };
 
         let load_task = worker::run_blocking("reading certificate authorities", move || {
-            Ok(load_cas().map(roots::build_store))
+            Ok(load_authorities().map(roots::build_store))
         });
         let root_store = load_task.await??;
         *self.cached_authorities.lock() = Some((time::mono(), Arc::clone(&root_store)));

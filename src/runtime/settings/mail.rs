@@ -78,7 +78,7 @@ pub enum MailError {
 }
 
 /// Fails if the user's password would be sent to `relay_url` without TLS.
-pub fn check_login(relay_url: &str, user: &str) -> Result<(), &'static str> {
+pub fn check_login_uses_tls(relay_url: &str, user: &str) -> Result<(), &'static str> {
     match parse_relay_url(relay_url) {
         Some((_, _, SmtpSecurity::None)) if !user.is_empty() => Err(
             "a password is never sent without TLS; unset `mail_user`, or use smtp:// in `mail_server`",
@@ -320,10 +320,10 @@ mod tests {
         let config = machine_config.with_cluster_settings(
             &[("mail_ca".to_owned(), Secret::new("/ca.pem".to_owned()))].into(),
         );
-        let ignoring_options = MailOptions::from_config(&config, None, "n1").unwrap();
-        assert_eq!(ignoring_options.authorities, None);
+        let options_without_ca = MailOptions::from_config(&config, None, "n1").unwrap();
+        assert_eq!(options_without_ca.authorities, None);
         assert!(
-            ignoring_options
+            options_without_ca
                 .certificate_advice()
                 .contains("ignores the cluster's `mail_ca`")
         );

@@ -60,8 +60,8 @@ pub fn read_key_file(path: &Path) -> Result<VerifyingKey, ReleaseKeyError> {
     })
 }
 
-/// Returns the built-in keys and the configured keys. Unreadable keys are skipped. Does blocking
-/// I/O.
+/// Returns the built-in keys and the keys in `entries`, the items of the setting `update_keys`.
+/// Skips unreadable keys. Does blocking I/O.
 pub fn trusted_keys(entries: &[String]) -> Vec<VerifyingKey> {
     let built_in_files = BuiltInKeys::iter()
         .filter(|name| name.ends_with(".pub"))

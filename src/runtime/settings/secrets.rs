@@ -91,12 +91,12 @@ fn drops_mail_password(
     changes: &SettingChanges,
     is_machine_owner: bool,
 ) -> bool {
-    let is_server_changed = !is_machine_owner
+    let is_redirected_by_non_owner = !is_machine_owner
         && [MAIL_SERVER, "mail_ca"]
             .into_iter()
             .any(|key| gets_new_value(settings, changes, key));
     let has_untouched_password =
         settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);
-    (is_server_changed && has_untouched_password)
+    (is_redirected_by_non_owner && has_untouched_password)
         || settings::drops_mail_password(settings, changes)
 }

@@ -153,7 +153,7 @@ impl Configuration {
                 row.key
             };
             let machine = self.cluster.identity.name.clone();
-            let value = shared::short(row.value);
+            let value = shared::format_for_display(row.value);
             let source = row.source.to_string();
             let lock = Lock {
                 machine,
@@ -167,8 +167,9 @@ impl Configuration {
 
     /// Changes several settings atomically. An empty value removes a setting.
     ///
-    /// Fails without a change if any key or value is invalid. Only the machine's owner may change a
-    /// key of the group `GUARDS`, or make a change that could reveal the secret in a stored URL.
+    /// Fails without a change if any key or value is invalid. Only the machine's owner (the
+    /// operating system user who owns the node) may change a security setting (the group `GUARDS`),
+    /// or make a change that could reveal the secret in a stored URL.
     pub async fn set(
         &self,
         caller: &Caller,
@@ -195,9 +196,14 @@ impl Configuration {
             )));
         }
 
-        let dropped_keys = secrets::passwords_to_drop(&old_settings, &changes, is_machine_owner);
-        let was_password_dropped = !dropped_keys.is_empty();
-        changes.extend(dropped_keys.into_iter().map(|key| (key.to_owned(), None)));
+        let dropped_password_keys =
+            secrets::passwords_to_drop(&old_settings, &changes, is_machine_owner);
+        let was_password_dropped = !dropped_password_keys.is_empty();
+        changes.extend(
+            dropped_password_keys
+                .into_iter()
+                .map(|key| (key.to_owned(), None)),
+        );
 
         let text_of = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
         if changes.contains_key(MAIL_SERVER) || changes.contains_key(MAIL_USER) {
@@ -208,7 +214,7 @@ impl Configuration {
                         .map_or(old_settings.get(key), Option::as_ref),
                 )
             };
-            mail::check_login(&new_value_of(MAIL_SERVER), &new_value_of(MAIL_USER))
+            mail::check_login_uses_tls(&new_value_of(MAIL_SERVER), &new_value_of(MAIL_USER))
                 .map_err(|reason| invalid_value_error(MAIL_USER, reason))?;
         }
 
@@ -315,12 +321,12 @@ impl Configuration {
         let has_s3 = state.sections.settings.contains_key(S3_URL);
 
         for (key, value) in backup_settings {
-            let is_s3_in_use = has_s3 && key.starts_with("backup_s3_");
+            let would_change_active_s3 = has_s3 && key.starts_with("backup_s3_");
             match state.sections.settings.get(key) {
                 Some(current) if current.reveal() == value => {}
                 // An admin can forge a backup. So a restored setting must pass the same checks as a
                 // direct change.
-                None if !is_s3_in_use
+                None if !would_change_active_s3
                     && !reveals_secret(key, value)
                     && self.validate(caller, key, value).await.is_ok() =>
                 {

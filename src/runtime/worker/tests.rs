@@ -119,7 +119,7 @@ async fn busy_time_is_measured_since_the_last_sample() {
 
 #[tokio::test]
 #[ignore = "measures speed; `tests/run --performance` runs it"]
-async fn timed_measuring_costs_little() {
+async fn timed_task_statistics_add_little_overhead_per_poll() {
     const POLLS: u32 = 50_000;
     let started_at = time::mono();
     spawn("test-cost", async {

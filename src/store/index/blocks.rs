@@ -50,17 +50,17 @@ pub(super) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 pub(super) fn read_pieces(file_bytes: &[u8]) -> impl Iterator<Item = TablePiece> {
     let mut unread_bytes = Some(file_bytes);
     std::iter::from_fn(move || {
-        let from_block_start = unread_bytes.take()?;
-        let Ok(header) = Header::decode_from(&mut &*from_block_start) else {
-            unread_bytes = find_next_header(from_block_start);
+        let block_and_rest = unread_bytes.take()?;
+        let Ok(header) = Header::decode_from(&mut &*block_and_rest) else {
+            unread_bytes = find_next_header(block_and_rest);
             return Some(TablePiece::Damaged);
         };
         if header.block_type != BlockType::Data {
             return None;
         }
 
-        let Some((block, after_block)) = from_block_start
-            .split_at_checked(Header::serialized_len() + header.data_length as usize)
+        let Some((block, after_block)) =
+            block_and_rest.split_at_checked(Header::serialized_len() + header.data_length as usize)
         else {
             return Some(TablePiece::Damaged);
         };

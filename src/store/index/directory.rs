@@ -75,9 +75,9 @@ pub fn open(dir: &Path, checkpoint_group: Option<u64>) -> Result<OpenIndex, Inde
     let gaps = Gaps::open(dir)?;
     let mut repairer = Repairer::new(dir, &gaps);
 
-    // A salvage records its lost key ranges as unverified gaps before it installs the new manifest
-    // (the list of tables). If such gaps exist, a salvage may have been interrupted between these
-    // steps, so the manifest may still list damaged tables.
+    // Unverified gaps may mean that a salvage was interrupted, because a salvage records them
+    // before it installs the new manifest (the list of tables). The manifest may then still list
+    // damaged tables.
     let must_check_all_tables = is_check_requested(dir) || !gaps.unverified_partitions().is_empty();
     let manifest = repairer.read_or_rebuild_manifest(checkpoint_group)?;
     if must_check_all_tables {
@@ -128,8 +128,8 @@ fn is_check_requested(dir: &Path) -> bool {
     dir.join(CHECK_REQUEST_FILE).exists()
 }
 
-/// Opens the tree, and reads its [`IndexPosition`] entry. The value is discarded: the read only
-/// reveals a damaged block now, while startup can still repair it.
+/// Opens the tree, and test-reads its [`IndexPosition`] entry. This reveals a damaged block while
+/// startup can still repair it.
 fn open_tree(dir: &Path) -> Result<FjallIndex, IndexError> {
     // fjall panics on some kinds of damage, which must not end the process.
     let tree = catch_unwind(AssertUnwindSafe(|| FjallIndex::open(&dir.join(DB_DIR))))
@@ -179,7 +179,7 @@ impl<'a> Repairer<'a> {
             last_id += 1;
             last_id
         };
-        let manifest = Salvage::new(&self.keyspace_dir, &mut allocate_id).merge_files()?;
+        let manifest = Salvage::new(&self.keyspace_dir, &mut allocate_id).rebuild_manifest()?;
 
         self.install(&manifest, &[LostRange::everything(true)])?;
         self.repairs.push(format!(
@@ -325,6 +325,7 @@ fn read_up_to_date_manifest(
     Ok(manifest)
 }
 
+/// Returns the journal position up to which `tables` hold the writes, if they record one.
 fn journal_position_in(tables: &[Table]) -> Result<Option<IndexPosition>, IndexError> {
     let entry = guard::find_entry(tables, &END_OF_KEYS).map_err(|error| from_lsm(&error))?;
     Ok(entry.as_ref().and_then(IndexPosition::decode))

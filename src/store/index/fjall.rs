@@ -86,6 +86,8 @@ pub struct FjallIndex {
     compaction_guard: Arc<CompactionGuard>,
     /// Assigns a sequence number to each change.
     seqno_counter: SequenceNumberCounter,
+    /// Prevents a restart from reusing sequence numbers that a backup has seen. A *run* here is the
+    /// time from opening the index to closing it, not a sorted run of tables.
     runs_file: RunsFile,
     dir: PathBuf,
     cache_bytes: u64,
@@ -224,6 +226,7 @@ impl FjallIndex {
         self.seqno_counter.get()
     }
 
+    /// Returns the record of the index's runs (periods from opening to closing). See `runs_file`.
     pub(crate) fn runs(&self) -> Runs {
         self.runs_file.runs()
     }

@@ -32,14 +32,15 @@ const LEVEL_0_COMPACTION_TRIGGER: usize = 4;
 const SELF_MERGE_SIZE_RATIO: u64 = 8;
 /// Level 0 is merged into itself only while it is also smaller than this.
 const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
-/// Ringfort avoids starting a merge with a larger input than this, if it has an alternative. Merges
-/// that the engine plans are not limited.
+/// The input size above which Ringfort avoids a merge, if it has an alternative. The limit does not
+/// apply to merges that the engine plans.
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// During a long merge, a helper thread flushes the sealed memtables at this interval.
 const BACKGROUND_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
-/// Lets the engine drop every replaced version of a key, whatever its sequence number. That is safe
-/// because a read needs only the newest version, and a scan holds its own references to the tables.
-const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
+/// The sequence number below which the engine may drop a key's replaced versions. The maximum lets
+/// it drop all of them. That is safe because a read needs only the newest version, and a scan holds
+/// its own references to the tables.
+const GC_WATERMARK: SeqNo = SeqNo::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CompactionOutcome {
@@ -51,7 +52,7 @@ pub(super) enum CompactionOutcome {
 pub(super) struct Levels {
     tree: AnyTree,
     views: Arc<ViewPublisher>,
-    compaction_control: Arc<CompactionGuard>,
+    compaction_guard: Arc<CompactionGuard>,
 }
 
 /// The total size of the tables on disk.
@@ -63,11 +64,11 @@ pub(super) fn total_file_bytes<'a>(tables: impl IntoIterator<Item = &'a Table>) 
 }
 
 impl Levels {
-    pub(super) fn new(views: Arc<ViewPublisher>, compaction_control: Arc<CompactionGuard>) -> Self {
+    pub(super) fn new(views: Arc<ViewPublisher>, compaction_guard: Arc<CompactionGuard>) -> Self {
         Self {
             tree: views.current().tree.clone(),
             views,
-            compaction_control,
+            compaction_guard,
         }
     }
 
@@ -112,7 +113,7 @@ impl Levels {
         let first_new_id = self.tree.next_table_id();
         if self
             .tree
-            .flush(&self.tree.get_flush_lock(), NO_SNAPSHOTS)?
+            .flush(&self.tree.get_flush_lock(), GC_WATERMARK)?
             .is_some()
         {
             self.views.refresh();
@@ -179,16 +180,17 @@ impl Levels {
 
     /// Merges all tables into the last level, which also drops tombstones.
     pub(super) fn merge_all(&self, estimated_output_bytes: u64) -> Result<CompactionOutcome> {
-        let merge = || self.publish_view(self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS));
+        let merge = || self.publish_view(self.tree.major_compact(TABLE_BYTES, GC_WATERMARK));
         self.compact_if_room(estimated_output_bytes, || {
             self.with_background_flushes(merge)
         })
     }
 
-    /// Merges level 0 into the next used level, or into the last level if none is used. If that
-    /// merge would be too large, writes to the empty level `next_used_level - 1` instead, unless
-    /// that would leave no empty level for `rewrite_table`. Tables that are flushed meanwhile stay
-    /// in level 0.
+    /// Merges level 0 into the next used level, or into the last level if none is used. Tables that
+    /// are flushed meanwhile stay in level 0.
+    ///
+    /// If that merge would be too large, writes to the empty level just above the next used level
+    /// instead. The exception is when that would leave no empty level for `rewrite_table`.
     pub(super) fn drain_level_0(&self, estimated_level_0_bytes: u64) -> Result<CompactionOutcome> {
         if self.level_tables(0).is_empty() {
             return Ok(CompactionOutcome::NothingToDo);
@@ -200,7 +202,7 @@ impl Levels {
         // `rewrite_table` needs one empty level. If the next used level is 1 or 2, none can be
         // spared, so merge into that level whatever the size.
         if next_used_level <= 2
-            || (merged_bytes <= MERGE_BYTES_MAX && self.compaction_control.has_room(merged_bytes))
+            || (merged_bytes <= MERGE_BYTES_MAX && self.compaction_guard.has_room(merged_bytes))
         {
             self.compact_if_room(merged_bytes, || {
                 self.with_background_flushes(|| self.run_strategy(PullDown(0, next_used_level)))
@@ -286,7 +288,7 @@ impl Levels {
             if let Choice::Merge(input) = self.preview_compaction(&strategy)
                 && input.table_ids == [marker_id, id].into_iter().collect()
             {
-                self.compaction_control
+                self.compaction_guard
                     .dropping_keys_of(newer_tables, || self.run_strategy(strategy))?;
             }
             self.move_levels_down()
@@ -347,7 +349,7 @@ impl Levels {
             false,
         )?;
         self.tree
-            .register_tables(&[table], None, None, &[], NO_SNAPSHOTS)?;
+            .register_tables(&[table], None, None, &[], GC_WATERMARK)?;
         Ok(id)
     }
 
@@ -360,13 +362,13 @@ impl Levels {
     }
 
     fn run_strategy(&self, strategy: impl CompactionStrategy + 'static) -> Result<()> {
-        self.publish_view(self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS))
+        self.publish_view(self.tree.compact(Arc::new(strategy), GC_WATERMARK))
     }
 
     /// Ends a compaction by publishing a new view (the list of tables that readers use). The input
     /// files are deleted once no reader holds the old view.
     fn publish_view(&self, result: Result<()>) -> Result<()> {
-        self.compaction_control
+        self.compaction_guard
             .is_merge_finishing
             .store(false, Ordering::Release);
         self.views.refresh();
@@ -417,7 +419,7 @@ impl Levels {
         output_bytes: u64,
         compact: impl FnOnce() -> Result<()>,
     ) -> Result<CompactionOutcome> {
-        if !self.compaction_control.has_room(output_bytes) {
+        if !self.compaction_guard.has_room(output_bytes) {
             return Ok(CompactionOutcome::NoDiskSpace);
         }
 

@@ -130,13 +130,13 @@ impl Manifest {
         let bytes = self.encode()?;
         data_dir::write_atomically(&keyspace_dir.join(format!("v{manifest_number}")), &bytes)?;
 
-        let current_file = [
+        let current_file_bytes = [
             &manifest_number.to_le_bytes()[..],
             &xxh3_128(&bytes).to_le_bytes(),
             &[0],
         ]
         .concat();
-        data_dir::write_atomically(&keyspace_dir.join(CURRENT_FILE), &current_file)
+        data_dir::write_atomically(&keyspace_dir.join(CURRENT_FILE), &current_file_bytes)
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {
@@ -220,17 +220,17 @@ pub(super) fn read_verified_bytes(keyspace_dir: &Path) -> Result<Vec<u8>, IndexE
         })
     };
 
-    let current_file = read_file(CURRENT_FILE)?;
-    let manifest_number = current_file
+    let current_file_bytes = read_file(CURRENT_FILE)?;
+    let manifest_number = current_file_bytes
         .get(..8)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u64::from_le_bytes);
-    let checksum = current_file
+    let checksum = current_file_bytes
         .get(8..24)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u128::from_le_bytes);
     let (Some(manifest_number), Some(checksum), Some([0])) =
-        (manifest_number, checksum, current_file.get(24..))
+        (manifest_number, checksum, current_file_bytes.get(24..))
     else {
         return Err(corruption_error(
             keyspace_dir,

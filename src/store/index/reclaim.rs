@@ -13,7 +13,8 @@ use crate::index::levels::{CompactionOutcome, Levels, MERGE_BYTES_MAX, total_fil
 #[cfg(test)]
 mod tests;
 
-/// Less garbage than this is left to ordinary compactions.
+/// The minimum amount of garbage for a reclaim pass. Smaller amounts are left to ordinary
+/// compactions.
 const GARBAGE_BYTES_MIN: u64 = 1024 * 1024;
 /// A table is rewritten once its garbage reaches `table size / GARBAGE_DIVISOR`. Rewriting tables
 /// with less garbage would cause more wear on flash memory.

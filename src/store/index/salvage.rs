@@ -98,7 +98,7 @@ impl<'a> Salvage<'a> {
 
     /// Builds a new manifest for a tree whose manifest is lost, by merging all table files into a
     /// new last level. Any key may be missing from the result.
-    pub fn merge_files(mut self) -> Result<Manifest, IndexError> {
+    pub fn rebuild_manifest(mut self) -> Result<Manifest, IndexError> {
         let result = self.merge_all();
         self.remove_new_files_on_error(result)
     }

@@ -12,8 +12,8 @@ use crate::index::view::View;
 use crate::index::{END_OF_KEYS, IndexError, ScanVisitor};
 use crate::journal::writer::RecordBytes;
 
-/// A listing also returns every Nth entry of a table, changed or not. The caller can thus stop at a
-/// deadline even in a long stretch of unchanged entries.
+/// A `ChangeListing` returns every Nth entry of a table even if it is unchanged, where N is this
+/// value. The caller can thus stop at a deadline during a long stretch of unchanged entries.
 const PROGRESS_ENTRY_INTERVAL: usize = 4096;
 
 type EntryIterator = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + Send>;

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, RwLock};
 /// An iterator over the newest value of each key in a range.
 pub(super) type Entries = Box<dyn DoubleEndedIterator<Item = Result<InternalValue>>>;
 
-/// Scans a key range. The arguments are `from`, `to`, `seqno_limit` and `pending`, as in
+/// Scans a key range. The arguments are `from`, `to`, `seqno_limit` and `overlay`, as in
 /// [`View::range_at`]. This is a closure because it captures a version of the tree, whose type
 /// lsm-tree does not export.
 type RangeScan = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries + Send + Sync>;
@@ -60,13 +60,13 @@ impl View {
             level_0_run_count: version.level(0).map_or(0, |level| level.run_count()),
             manifest_version: version.id(),
             tree: tree.clone(),
-            scan_range: Box::new(move |from, to, seqno_limit, pending| {
-                let pending = pending.map(|memtable| (memtable, SeqNo::MAX));
+            scan_range: Box::new(move |from, to, seqno_limit, overlay| {
+                let overlay = overlay.map(|memtable| (memtable, SeqNo::MAX));
                 Box::new(Tree::create_internal_range(
                     latest_version.clone(),
                     &(from..to),
                     seqno_limit,
-                    pending,
+                    overlay,
                 ))
             }),
         }
@@ -115,15 +115,15 @@ impl View {
     }
 
     /// Like [`Self::range`], but sees only changes with a sequence number below `seqno_limit`, and
-    /// applies those in `pending` on top.
+    /// applies those in `overlay` on top.
     pub fn range_at(
         &self,
         from: &[u8],
         to: &[u8],
         seqno_limit: SeqNo,
-        pending: Arc<Memtable>,
+        overlay: Arc<Memtable>,
     ) -> Entries {
-        (self.scan_range)(from, to, seqno_limit, Some(pending))
+        (self.scan_range)(from, to, seqno_limit, Some(overlay))
     }
 
     pub fn tables(&self) -> impl Iterator<Item = &Table> {

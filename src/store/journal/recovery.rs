@@ -399,9 +399,8 @@ impl<D: Disk> SegmentScan<'_, D> {
             .then_some(group)
     }
 
-    /// Whether a segment exists and is not a preallocated spare. An empty segment is a spare only
-    /// if it is the last one. An earlier segment can be empty because a recovery truncated its
-    /// first group.
+    /// Whether a segment exists and is not a preallocated spare. Only the last segment can be a
+    /// spare. An empty segment before it was in use: a recovery truncated its first group.
     fn was_in_use(&self, number: u64) -> Result<bool, JournalError> {
         if !self.segment_numbers.contains(&number) {
             return Ok(false);

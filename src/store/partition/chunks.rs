@@ -23,8 +23,9 @@ pub enum CollectionProgress {
 }
 
 impl DiskStore {
-    /// Stores the large objects of these buckets in chunk files instead of the LSM tree. Releases
-    /// before 0.5.0 cannot read chunk files. Returns the buckets that need a garbage collection.
+    /// Selects the buckets whose large objects are stored in chunk files instead of the LSM tree.
+    /// Returns the buckets that need a garbage collection. Releases before 0.5.0 cannot read chunk
+    /// files.
     pub fn set_chunk_buckets(&self, buckets: &BTreeSet<BucketId>) -> Vec<BucketId> {
         self.shared
             .index

@@ -17,8 +17,8 @@ use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::watch::feed::{Cursor, Feed};
 
-/// A watcher cannot start a new feed once this many feeds have watchers. Feeds whose only reader is
-/// `drain` do not count.
+/// Once this many feeds have a poller other than `LOCAL_POLLER`, only `LOCAL_POLLER` can start a
+/// new feed.
 const FEEDS_MAX: usize = 256;
 /// The node id under which [`Feeds::drain`] polls. No node has this id.
 const LOCAL_POLLER: NodeId = NodeId(u64::MAX);

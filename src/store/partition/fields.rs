@@ -39,13 +39,12 @@ use crate::index::{END_OF_KEYS, Index, IndexError};
 const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
-/// The *overlay* holds writes in memory until they are indexed, and has a size limit. A value with
-/// at least this many list elements counts as the larger of its own size and the cost of its index
-/// rows.
+/// The number of list elements from which a value's index rows count against the size limit of the
+/// *overlay*. The overlay holds writes in memory until they are indexed.
 const LARGE_LIST_ELEMENTS_MIN: usize = 64;
 /// The base cost of one row against the overlay's limit. At this cost, a full overlay corresponds
 /// to about two million rows, which take seconds to write.
-const ROW_CHARGE_BYTES: usize = 32;
+const ROW_COST_BYTES: usize = 32;
 
 /// Maps each index id to its definition, and to the partitions for which the index is fully built.
 type BuildProgress = BTreeMap<u64, (index::Index, Partitions)>;
@@ -91,9 +90,10 @@ impl FieldIndexes {
         self.missing_row_rebuilds.load(Ordering::Relaxed)
     }
 
-    /// A record's cost against the overlay's size limit. An index on a list has one row per
-    /// element, so a small value can cause much work. The cost therefore grows with the number of
-    /// elements. To avoid parsing the value, its element count is estimated by counting commas.
+    /// A record's cost against the overlay's size limit: the larger of the record's size and the
+    /// cost of its index rows. An index on a list has one row per element, so a small value can
+    /// cause much work. To avoid parsing the value, its element count is estimated by counting
+    /// commas.
     pub(super) fn overlay_cost_bytes(&self, key: &IndexKey, record: &[u8]) -> usize {
         if record.len() < LARGE_LIST_ELEMENTS_MIN * 2
             || !self.indexed_buckets.read().contains(&key.bucket())
@@ -106,12 +106,12 @@ impl FieldIndexes {
             .filter(|byte| **byte == b',')
             .take(index::ELEMENTS_MAX)
             .count();
-        let charge_per_row = if element_count < LARGE_LIST_ELEMENTS_MIN {
+        let cost_per_row = if element_count < LARGE_LIST_ELEMENTS_MIN {
             0
         } else {
-            ROW_CHARGE_BYTES + key.as_bytes().len() / 8
+            ROW_COST_BYTES + key.as_bytes().len() / 8
         };
-        record.len().max(element_count * charge_per_row)
+        record.len().max(element_count * cost_per_row)
     }
 
     /// Returns one checksum verification, not yet started, for each table of the indexes' LSM tree.
@@ -202,8 +202,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.index_progress.wake();
     }
 
-    /// Returns the next page of matching positions. It covers the objects that were in the main
-    /// index (the tree of objects) when the search began. Blocks.
+    /// Returns the next page of matching positions. The search covers the objects that were in the
+    /// main index (the tree of objects) when it began. This call blocks the thread.
     pub fn search_field_index(&self, search: &SearchRequest) -> IndexResponse {
         let bucket = search.index.bucket;
         let has_lost_keys = |partition: &PartitionId| {

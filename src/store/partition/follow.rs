@@ -43,7 +43,7 @@ const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 /// A checkpoint is due this long after the last one if deleted values occupy at least
 /// [`WORTHWHILE_CHECKPOINT_BYTES`], because only a checkpoint frees their disk space. Without this
 /// timer, a slow, steady stream of writes could delay the checkpoint for days.
-const REMOVAL_FLUSH_DELAY_MAX: Duration = Duration::from_secs(240);
+const SPACE_RECLAIM_DELAY_MAX: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
 #[derive(Debug, Clone)]
@@ -70,6 +70,7 @@ impl Batch {
     }
 }
 
+/// The queued batches, and the index thread's other shared state, under one lock.
 #[derive(Default)]
 struct Queue {
     /// The overlay's size limit also bounds this queue, because every queued write is in the
@@ -111,7 +112,8 @@ impl IndexThreadProgress {
         self.lock().applied_sequence
     }
 
-    /// How long the current step has taken.
+    /// How long the thread's current step has run since it began or last reported progress. Zero
+    /// while the thread waits for work.
     pub fn step_duration(&self) -> Duration {
         self.lock().busy_since.map_or(Duration::ZERO, |started_at| {
             time::mono().saturating_duration_since(started_at)
@@ -145,7 +147,7 @@ impl IndexThreadProgress {
         Ok(())
     }
 
-    /// Requests a checkpoint without waiting for idle time.
+    /// Requests a checkpoint as soon as the records queued so far are applied.
     pub fn request_checkpoint(&self) {
         let mut queue = self.lock();
         queue.checkpoint_after_sequence =
@@ -311,6 +313,7 @@ pub(super) fn keep_newest_per_key(changes: &mut Vec<(&[u8], Option<RecordBytes>)
     changes.dedup_by_key(|(key, _)| *key);
 }
 
+/// The state that the index thread owns.
 pub(super) struct IndexWriter<I> {
     pub(super) shared: Arc<Shared<I>>,
     pub(super) progress: Arc<IndexThreadProgress>,
@@ -399,9 +402,9 @@ impl<I: Index> IndexWriter<I> {
                 || self.needs_first_checkpoint)
     }
 
-    fn is_removal_flush_due(&self) -> bool {
+    fn is_space_reclaim_due(&self) -> bool {
         self.shared.summaries.freed_bytes() >= WORTHWHILE_CHECKPOINT_BYTES
-            && self.last_checkpoint_at.elapsed() >= REMOVAL_FLUSH_DELAY_MAX
+            && self.last_checkpoint_at.elapsed() >= SPACE_RECLAIM_DELAY_MAX
     }
 
     /// Returns whether a checkpoint is due. Clears any checkpoint request that this call handles.
@@ -420,7 +423,7 @@ impl<I: Index> IndexWriter<I> {
         let pending_bytes = self
             .bytes_since_checkpoint
             .max(self.field_indexer.unflushed_bytes());
-        pending_bytes >= CHECKPOINT_BYTES || self.is_removal_flush_due()
+        pending_bytes >= CHECKPOINT_BYTES || self.is_space_reclaim_due()
     }
 
     /// Blocks until the thread has something to do.

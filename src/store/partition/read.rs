@@ -149,6 +149,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(value)
     }
 
+    /// Reads the newest version of a key whose sequence number is at most `sequence_max`.
     fn read_encoded_up_to(
         &self,
         key: &IndexKey,

@@ -15,7 +15,8 @@ use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::bucket::sequence_number_of;
 use ringfort_proto::kv::key::IndexKey;
 
-/// Pages are small, because the index accepts no other writes while it deletes a page.
+/// The maximum number of keys in a page. It is small because the index accepts no other writes
+/// while it deletes a page.
 const PAGE_KEYS_MAX: usize = 2000;
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 

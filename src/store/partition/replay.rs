@@ -26,10 +26,9 @@ pub(super) struct Replay<'a, D, I> {
     shared: &'a Shared<I>,
     field_indexer: &'a mut Indexer,
     disk: &'a Arc<D>,
-    /// Whether the gaps have yet to be narrowed. A gap is a key range that the index may have lost,
-    /// and is narrowed by comparing the index with its saved Merkle trees (the summaries). Both
-    /// must include the same groups, so this waits until the replay reaches the summaries'
-    /// position.
+    /// Whether `verify_gaps` has yet to run. It narrows the gaps (key ranges that the index may
+    /// have lost) by comparing the index with its saved Merkle trees, the summaries. It can run
+    /// only once the replay has brought the index to the same journal group as the summaries.
     must_verify_gaps: bool,
     /// A description of each repair that the replay has found necessary.
     repairs: Vec<String>,

@@ -109,8 +109,8 @@ impl JournalTail {
 
 impl<I: Index> Shared<I> {
     /// Restores the keys in the unverified gaps from `tail`, and closes these gaps if `tail` has
-    /// every write. A gap is unverified until the scrub (the background integrity check) has
-    /// narrowed it.
+    /// every write. An *unverified* gap is one that the scrub (the background integrity check) has
+    /// not yet narrowed down to the data that is really missing.
     pub(super) fn fill_gaps_from(
         &self,
         tail: &JournalTail,
@@ -290,8 +290,8 @@ impl DiskStore {
         checks
     }
 
-    /// Runs the next page of a check, and repairs any damaged chunks. Returns the number of bytes
-    /// read, and the remaining check if it is unfinished.
+    /// Reads and verifies the next page of a check's data, and repairs any damaged chunks. Returns
+    /// the number of bytes read, and the rest of the check if it is unfinished.
     pub fn check_page(&self, check: DiskCheck) -> Result<(u64, Option<DiskCheck>), StoreError> {
         let mut damaged_keys = Vec::new();
         let page_result = check.read_page(&mut damaged_keys)?;

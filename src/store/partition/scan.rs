@@ -65,7 +65,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.check_no_gap(partition, &from, &to)
     }
 
-    /// Visits `keys` in one bucket of a partition in reverse order.
+    /// Visits the key range `keys` of one bucket in a partition, in descending key order.
     pub fn scan_back(
         &self,
         partition: PartitionId,

@@ -14,7 +14,7 @@ use ringfort_proto::kv::increment::Position;
 use ringfort_proto::kv::key::IndexKey;
 
 pub struct StoreSnapshot {
-    /// Scans the snapshot. Pass it to
+    /// The function that scans the snapshot's keys. Pass it to
     /// [`Store::scan_snapshot_or_live`](super::Store::scan_snapshot_or_live).
     pub scan: SnapshotScan,
     tree: Arc<TreeSnapshot>,
@@ -104,9 +104,9 @@ impl DiskStore {
         Ok((position, snapshot.tree.changes_since(since_seqno)))
     }
 
-    /// Whether every chain of incremental backups has saved the object with this fingerprint
-    /// (content hash). A chain's cursor records how far the chain has saved each node's changes.
-    /// `positions` holds this node's entry in each cursor. May block on disk I/O.
+    /// Whether every chain of incremental backups has saved the version of `key` that has this
+    /// `fingerprint`. `positions` has one item per chain: how far that chain has saved this node's
+    /// changes. May block on disk I/O.
     pub fn is_in_every_backup_chain(
         &self,
         key: &IndexKey,

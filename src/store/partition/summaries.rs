@@ -94,7 +94,8 @@ pub struct Summaries {
     published: RwLock<PublishedState>,
     due_index: DueIndex,
     file: SummaryFile,
-    /// The bytes freed by removals, deletions and relocations since the memtable was last sealed.
+    /// The bytes freed since the memtable was last sealed, by removing keys, replacing values with
+    /// tombstones, and relocating objects.
     freed_bytes: AtomicU64,
 }
 
@@ -423,7 +424,7 @@ impl Summaries {
 }
 
 impl RepairGuard<'_> {
-    /// The first journal group that the index lacks.
+    /// The first journal group that has not been applied to the index.
     pub fn next_group(&self) -> u64 {
         self.writer.index_position.next_group
     }

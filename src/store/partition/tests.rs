@@ -583,6 +583,7 @@ fn removing_buckets_deletes_only_their_data() {
     let store = fixture.open(index, true);
     remove_buckets(&store, &[1, 3]);
     store.close();
+    // The value `x` is not a valid object, so reading a key that still exists fails.
     let remaining_key_count = |bucket| {
         keys(BucketId(bucket))
             .filter(|key| store.read(key).is_err())

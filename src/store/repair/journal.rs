@@ -49,6 +49,7 @@ pub struct JournalRepair {
     /// The keys whose last record is known to be damaged.
     pub lost_keys: BTreeSet<IndexKey>,
     records: Vec<Vec<u8>>,
+    /// The number of the new journal's first group.
     first_group: u64,
     /// The new journal's generation: the old journal's generation plus one.
     generation: u64,
@@ -242,12 +243,12 @@ impl JournalRepair {
         }
         data_dir::create_private_dir(&unfinished_dir).map_err(to_open_error)?;
 
-        let journal_nonce = rng::nonzero_u64().map_err(to_open_error)?;
+        let journal_id = rng::nonzero_u64().map_err(to_open_error)?;
         let identity = JournalIdentity {
             cluster: owner.cluster,
             node: owner.node,
             generation: self.generation,
-            journal_id: journal_nonce,
+            journal_id,
         };
         let mut log = recovery::create_with_first_group(
             Arc::new(FsDisk::new(unfinished_dir.clone())),
@@ -331,6 +332,8 @@ fn start_of_last_run(salvage: &Salvage) -> u64 {
         .unwrap_or(1)
 }
 
+/// Returns when the newest value in a record's object was written, or `None` if the record holds no
+/// intact object.
 fn write_time_ms(record: &[u8]) -> Option<u64> {
     let JournalRecord::Object { key, object } = record::decode(record)? else {
         return None;

@@ -479,11 +479,11 @@ fn an_older_index_catches_up_from_the_journal_or_reports_every_key_as_corrupt() 
     fs::remove_dir_all(data_dir.path("index")).unwrap();
     copy_files(&older_copy.path("index"), &data_dir.path("index"));
 
-    let mut trimmed_journal_dir = data_dir.copy();
-    trimmed_journal_dir.drop_checkpointed_groups();
+    let mut trimmed_journal_copy = data_dir.copy();
+    trimmed_journal_copy.drop_checkpointed_groups();
     data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
     for _restart in 0..2 {
-        trimmed_journal_dir.with_store(|data_dir, store| {
+        trimmed_journal_copy.with_store(|data_dir, store| {
             assert_eq!(
                 (data_dir.corrupt_keys(store).len(), store.gaps().all().len()),
                 (600, 256)

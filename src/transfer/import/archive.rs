@@ -370,7 +370,7 @@ pub fn check_limits_in_all_roles(part: &[u8]) {
         PartRole::Styles,
         PartRole::Sheet,
     ] {
-        let _ignored = check_part_limits(part, role, &mut BTreeSet::new());
+        let _check_result = check_part_limits(part, role, &mut BTreeSet::new());
     }
 }
 

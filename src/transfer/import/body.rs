@@ -98,18 +98,18 @@ fn non_empty_values(fields: &Fields) -> impl Iterator<Item = &str> {
 /// Whether a row may be a total: its first value is a label such as "Total", and none of its other
 /// values is a word (letters only).
 fn may_be_total(fields: &Fields) -> bool {
-    let mut non_empty_values = non_empty_values(fields);
-    let label = non_empty_values
+    let mut values = non_empty_values(fields);
+    let label = values
         .next()
         .filter(|first_field| first_field.len() <= TOTAL_LABEL_BYTES_MAX)
         .unwrap_or_default();
     label.starts_with(char::is_alphabetic)
         && TOTAL_LABELS.contains(&label.trim_end_matches([':', ' ']).to_lowercase().as_str())
-        && non_empty_values.all(|value| !value.chars().all(char::is_alphabetic))
+        && values.all(|value| !value.chars().all(char::is_alphabetic))
 }
 
-/// Whether a row is a ruled line, such as `-----`.
-fn is_ruled_line(fields: &Fields) -> bool {
+/// Whether a row is a horizontal rule, such as `-----`.
+fn is_horizontal_rule(fields: &Fields) -> bool {
     let is_rule_text =
         |value: &str| value.len() >= 3 && value.bytes().all(|byte| b"-=_*".contains(&byte));
     non_empty_values(fields).next().is_some() && non_empty_values(fields).all(is_rule_text)
@@ -273,8 +273,8 @@ impl<R: BufRead> TableBody<R> {
             return Ok(row);
         }
 
-        let has_row = self.read_ahead(footer_rows)?.is_some();
-        let Some((row, fields)) = self.buffered_rows.pop_front_if(|_| has_row) else {
+        let has_row_before_footer = self.read_ahead(footer_rows)?.is_some();
+        let Some((row, fields)) = self.buffered_rows.pop_front_if(|_| has_row_before_footer) else {
             return Ok(None);
         };
         self.current_fields = fields;
@@ -302,7 +302,7 @@ impl<R: BufRead> TableBody<R> {
             None
         } else if self.current_fields.get(0).is_some_and(|first_field| {
             first_field.starts_with("# ") || first_field.starts_with("// ")
-        }) || is_ruled_line(&self.current_fields)
+        }) || is_horizontal_rule(&self.current_fields)
         {
             Some(SuspectedRowKind::Comment)
         } else if may_be_total(&self.current_fields) {
@@ -359,7 +359,7 @@ impl<R: BufRead> TableBody<R> {
     /// also meet one of these conditions:
     ///
     /// - It follows the table's first empty line.
-    /// - It stands out from a column of single words (see `is_unusual` below).
+    /// - It stands out from a column of single words (see `stands_out` below).
     /// - It is a row count, such as `(20 rows affected)`.
     fn begins_single_column_footer(&mut self, row: RowInfo) -> io::Result<bool> {
         let is_sentence = |fields: &Fields| non_empty_values(fields).any(|text| text.contains(' '));
@@ -367,14 +367,14 @@ impl<R: BufRead> TableBody<R> {
         let word_count = non_empty_values(&self.current_fields)
             .flat_map(str::split_whitespace)
             .count();
-        // If all earlier values are single words, a value of three or more words is unusual. Two
-        // words are unusual only if all earlier values had digits. In a column of names, two words
-        // are often just another name, such as `New York`.
-        let is_unusual = pattern.is_established()
+        // In a column of single words, a value of three or more words stands out. A value of two
+        // words stands out only if all earlier values had digits. Otherwise it may be just another
+        // name, such as `New York`.
+        let stands_out = pattern.is_established()
             && !pattern.some_have_spaces
             && (word_count > 2 || !pattern.some_lack_digits);
         if !is_sentence(&self.current_fields)
-            || !(is_unusual
+            || !(stands_out
                 || is_row_count(&self.current_fields)
                 || (row.follows_blank_line && !pattern.some_follow_blank_line))
         {

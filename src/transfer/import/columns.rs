@@ -17,8 +17,9 @@ const RENAMES_LISTED_MAX: usize = 5;
 /// Appends the column number to each repeated name. Returns a note for the import report if any
 /// column was renamed.
 ///
-/// Renames nothing if `columns` looks like a data row: two names are the same number, or at least
-/// half are empty. Any repeated name then makes the import refuse the file.
+/// Renames nothing if `columns` looks like a data row instead of a header: a number or date occurs
+/// twice, or at least half of the names are empty. Any repeated name then makes the import refuse
+/// the file.
 pub fn make_names_unique(columns: &mut [String]) -> Option<String> {
     let named_count = columns.iter().filter(|name| !name.is_empty()).count();
     let mut used_names: BTreeSet<String> = columns.iter().cloned().collect();

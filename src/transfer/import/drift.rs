@@ -97,8 +97,8 @@ impl Sample {
 }
 
 /// Looks for a stored row that would lose a column: the import overwrites the row, and
-/// `file_columns` lacks that column. `is_replaced` tells which keys are overwritten. If
-/// `is_keyed_by_first_column` is set, a change of the key column is reported too.
+/// `file_columns` lacks that column. `is_overwritten` returns whether the import overwrites a key.
+/// If `is_keyed_by_first_column` is set, a change of the key column is reported too.
 ///
 /// Unlike [`Sample::compare`], this works even if the file has few rows, or mostly new keys.
 pub(super) async fn find_lost_column(
@@ -106,7 +106,7 @@ pub(super) async fn find_lost_column(
     bucket: &Bucket,
     file_columns: &[String],
     is_keyed_by_first_column: bool,
-    is_replaced: impl Fn(&[u8]) -> bool,
+    is_overwritten: impl Fn(&[u8]) -> bool,
 ) -> Result<Option<Drift>, NodeError> {
     let missing_columns: Vec<&String> = bucket
         .csv_columns
@@ -124,13 +124,13 @@ pub(super) async fn find_lost_column(
     let mut lost_column = None;
     let mut visited_count = 0;
     let mut compared_count = 0;
-    // Whether any stored row is already keyed by the file's first column. `old_key_column` alone
-    // does not prove a change, because the bucket's column list keeps its old order after an
-    // approved import with a new key column.
+    // Whether any stored row is already keyed by the file's first column. If so, `old_key_column`
+    // may be outdated: `bucket.csv_columns` keeps its old order after an import with a new key
+    // column has been approved.
     let mut has_same_key_column = false;
-    let mut overwrites_unrelated_row = false;
+    let mut overwrites_differently_keyed_row = false;
     let visit = |key: &[u8], object: &Object| {
-        let should_compare = old_key_column.is_some() || is_replaced(key);
+        let should_compare = old_key_column.is_some() || is_overwritten(key);
         if should_compare
             && let Some(row) = object
                 .live_siblings(0)
@@ -144,8 +144,8 @@ pub(super) async fn find_lost_column(
                 first_column_value.is_some_and(|text| text.trim().as_bytes() == key.trim_ascii());
             has_same_key_column |= key_matches_first_column;
             compared_count += 1;
-            if is_replaced(key) {
-                overwrites_unrelated_row |= !key_matches_first_column;
+            if is_overwritten(key) {
+                overwrites_differently_keyed_row |= !key_matches_first_column;
                 lost_column = missing_columns
                     .iter()
                     .find(|name| row.contains_key(name.as_str()));
@@ -165,7 +165,7 @@ pub(super) async fn find_lost_column(
     let description = match (lost_column, old_key_column) {
         (Some(name), _) => format!("{} is gone", display_name(name)),
         (None, Some(key_column))
-            if overwrites_unrelated_row || (compared_count > 0 && !has_same_key_column) =>
+            if overwrites_differently_keyed_row || (compared_count > 0 && !has_same_key_column) =>
         {
             format!("the key is no longer {}", display_name(key_column))
         }

@@ -234,8 +234,8 @@ fn parse_action(line: ExportLine<'_>, now_ms: u64) -> Result<Option<Action>, Row
         (None, Some(value)) => {
             let media_type = line.content_type.unwrap_or_default();
             let content_encoding = line.content_encoding.unwrap_or_default();
-            // Validate the content type before the join. The two strings are joined by a line feed,
-            // so a line feed in the content type would be misread as the separator.
+            // Validate `media_type` first. `coding::join` separates it from the encoding with a
+            // line feed, so a line feed inside `media_type` would be misread as the separator.
             check_content_type(&media_type).map_err(|error| reject(error.to_string()))?;
             let content_type = coding::join(&media_type, &content_encoding)
                 .map_err(|error| reject(error.to_string()))?;

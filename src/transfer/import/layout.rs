@@ -23,9 +23,9 @@ use subheads::Subheadings;
 const TITLE_LINES_MAX: u32 = 30;
 /// The texts that programs write for a missing value, in lower case.
 const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
-/// Typical names of a column that numbers the rows. If the header begins with one of them,
-/// ascending numbers in the first column belong to that name, and do not indicate an unnamed first
-/// column.
+/// Typical names of a column that numbers the rows. Ascending numbers in the first column usually
+/// suggest row labels, for which the header has no name. That does not apply if the header begins
+/// with one of these names.
 const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
@@ -36,8 +36,9 @@ pub const SKIP_LINES_ADVICE: &str =
 #[derive(Clone, Copy)]
 pub struct Sample<'t> {
     pub text: &'t [u8],
-    /// Whether the sample reaches the end of the file, so that its last row is complete.
-    pub is_whole_file: bool,
+    /// Whether the last row of `text` is known to be complete, for example because `text` reaches
+    /// the end of the file.
+    pub is_last_row_complete: bool,
     /// The line number of the sample's first line in the file.
     pub first_line: u64,
 }
@@ -120,7 +121,8 @@ impl SampleRow {
         }) && seen_names.len() > 1
     }
 
-    /// Whether some column that this row names holds only numbers in `rows_below`.
+    /// Whether this row, taken as the header, names a column whose values in `rows_below` are all
+    /// numbers or dates. Missing values are ignored.
     fn has_numeric_column(&self, rows_below: &[SampleRow]) -> bool {
         let width = self.width();
         (0..width)
@@ -175,7 +177,7 @@ impl Sample<'_> {
             });
         }
 
-        if !self.is_whole_file && sample_rows.len() > 1 {
+        if !self.is_last_row_complete && sample_rows.len() > 1 {
             sample_rows.pop();
         }
         sample_rows
@@ -322,7 +324,7 @@ pub fn count_comment_lines(
                 line_count,
                 Sample {
                     text,
-                    is_whole_file: true,
+                    is_last_row_complete: true,
                     ..rest
                 },
             ));
@@ -392,7 +394,7 @@ fn locate_header(
     let Some((last_hash_line, earlier_hash_lines)) = hash_lines.split_last() else {
         return Some(HeaderPosition::BelowComments);
     };
-    let has_key = |row: &SampleRow| {
+    let names_key_column = |row: &SampleRow| {
         row.fields
             .iter()
             .any(|field| Some(field.trim()) == key_column)
@@ -403,7 +405,7 @@ fn locate_header(
         begins_like_comment(line) && line.is_prose() && !first_non_hash_row.is_prose()
     };
 
-    if has_key(first_non_hash_row) && !hash_lines.iter().any(has_key) {
+    if names_key_column(first_non_hash_row) && !hash_lines.iter().any(names_key_column) {
         return Some(HeaderPosition::BelowComments);
     }
     // The `#` lines may be table rows. For example, `#rgb,name` may be a header, and `#f00,red` a
@@ -425,7 +427,7 @@ fn locate_header(
 
     if first_non_hash_row.width() == 1 {
         return match (
-            is_number_or_date(first_non_hash_row.field(0)) || has_key(last_hash_line),
+            is_number_or_date(first_non_hash_row.field(0)) || names_key_column(last_hash_line),
             earlier_hash_lines.is_empty(),
         ) {
             (true, _) => Some(HeaderPosition::LastComment),
@@ -434,7 +436,7 @@ fn locate_header(
         };
     }
 
-    let is_last_hash_line_header = has_key(last_hash_line)
+    let is_last_hash_line_header = names_key_column(last_hash_line)
         || !first_non_hash_row.could_be_header()
         || earlier_hash_lines.is_empty() && !first_non_hash_row.has_numeric_column(rows);
     is_last_hash_line_header.then_some(HeaderPosition::LastComment)
@@ -550,7 +552,7 @@ fn find_header_below_titles(
             .unwrap_or_default();
         lines_above.push(Sample {
             text,
-            is_whole_file: true,
+            is_last_row_complete: true,
             ..rest
         });
         rest = next;
@@ -713,13 +715,13 @@ fn has_row_labels(header_row: &SampleRow, rows: &[SampleRow], separator: u8) -> 
             || !may_have_decimal_commas
                 && (name_count > 1 || rows.iter().all(|row| is_number_or_date(row.field(1))))
     } else {
-        let is_counter = COUNTER_COLUMN_NAMES
+        let has_counter_name = COUNTER_COLUMN_NAMES
             .iter()
             .any(|name| header_row.field(0).eq_ignore_ascii_case(name));
         name_count > 1
             && is_ascending
             && !may_have_decimal_commas
-            && !is_counter
+            && !has_counter_name
             && !rows.iter().any(SampleRow::is_prose)
     }
 }

@@ -147,9 +147,9 @@ struct Header {
     notes: Vec<String>,
     /// The number of empty columns to the left of the table.
     left_margin_width: usize,
-    /// The number of fields in the header row, including empty ones. A row with values beyond the
-    /// named columns is rejected unless it has exactly this many fields, because a stray separator
-    /// may have shifted its values. `None` skips the check, for a workbook's sheet.
+    /// The number of fields in the header row, including empty ones. `None` for a workbook's sheet.
+    /// If it is set, a row with values beyond the named columns must have exactly this many fields.
+    /// Otherwise the row is rejected, because a stray separator may have shifted its values.
     field_count: Option<usize>,
     /// Whether the file has a byte order mark, which suggests that it was written for a
     /// spreadsheet. A formula such as `="007"` is then read as the text `007`.
@@ -226,7 +226,7 @@ impl<R: Read> Rows<R> {
             table::RowInfo {
                 line, is_too_long, ..
             },
-            suspected_kind,
+            non_data_kind,
         )) = next_row
         else {
             return Ok(None);
@@ -248,8 +248,8 @@ impl<R: Read> Rows<R> {
                     ),
                 ))
             }
-            RowSource::Table { table, header } => match suspected_kind {
-                Some(suspected_kind) => Err((1, suspected_kind.rejection_reason())),
+            RowSource::Table { table, header } => match non_data_kind {
+                Some(non_data_kind) => Err((1, non_data_kind.rejection_reason())),
                 None => table_entry(header, table.fields(), self.row_count),
             },
             RowSource::KeyedJson { values, key_spec } => {
@@ -381,7 +381,7 @@ fn open_table<R: Read>(
     let (head, is_whole_file) = text.peek_sample()?;
     let sample = Sample {
         text: head,
-        is_whole_file,
+        is_last_row_complete: is_whole_file,
         first_line: u64::from(skipped_line_count) + 1,
     };
     let comment_line_count = if options.skip_lines.is_none() {
@@ -394,7 +394,7 @@ fn open_table<R: Read>(
     let (head, is_whole_file) = text.peek_sample()?;
     let sample = Sample {
         text: head,
-        is_whole_file,
+        is_last_row_complete: is_whole_file,
         first_line: u64::from(skipped_line_count) + u64::from(comment_line_count) + 1,
     };
     let layout = layout::find(sample, separator, options)?;
@@ -603,13 +603,13 @@ fn table_entry(
         .filter(has_text)
         .map(|index| (index, format!("column_{}", index - left_margin_width + 1)))
         .collect();
-    let is_aligned = header.field_count.is_none_or(|count| count == fields.len());
+    let matches_header_field_count = header.field_count.is_none_or(|count| count == fields.len());
     let can_keep_unnamed = columns.len() >= unnamed_columns.len().max(2)
         && !unnamed_columns
             .iter()
             .any(|(_, name)| columns.contains(name));
     if let Some((index, _)) = unnamed_columns.first()
-        && (!is_aligned || !can_keep_unnamed)
+        && (!matches_header_field_count || !can_keep_unnamed)
     {
         return Err(width_error(*index));
     }

@@ -32,12 +32,12 @@ const LISTED_ERRORS_MAX: usize = 100;
 const SIBLING_OVERHEAD_BYTES: usize = 160;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// A write is refused as busy while the storage engine's index lags behind its journal (write-ahead
-/// log). The import waits at most this long for the index, and then retries.
+/// How long the import waits for the storage index to catch up before it retries a write. Writes
+/// fail with `NodeError::Busy` while the index lags behind the journal (write-ahead log).
 const INDEX_CATCH_UP_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns the text of a row, to help the user fix the file.
-type RowText<'t> = &'t dyn Fn() -> String;
+type RowTextFn<'t> = &'t dyn Fn() -> String;
 
 /// Why a row is incompatible with its bucket, or exceeds the limits of a write.
 #[derive(Debug, thiserror::Error)]
@@ -163,7 +163,7 @@ impl ImportWriter {
     pub fn record_invalid_row(
         &mut self,
         error: RowError,
-        row_text: RowText<'_>,
+        row_text: RowTextFn<'_>,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
         self.report.rejected += 1;
@@ -175,7 +175,7 @@ impl ImportWriter {
         &mut self,
         line: u64,
         last_line: u64,
-        row_text: RowText<'_>,
+        row_text: RowTextFn<'_>,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
         self.report.replaced += 1;
@@ -196,7 +196,7 @@ impl ImportWriter {
         &mut self,
         line: u64,
         entry: ImportEntry,
-        row_text: RowText<'_>,
+        row_text: RowTextFn<'_>,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
         match self.normalize(entry) {

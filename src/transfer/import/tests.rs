@@ -144,12 +144,12 @@ fn a_non_utf8_file_is_refused_with_the_position_unless_its_encoding_is_named() {
         [r#"2 1={"id":"1","ort":"Köln"}"#]
     );
     assert_eq!(Encoding::from_name("klingon"), None);
-    for (signature, expected_word) in [
+    for (magic_bytes, expected_word) in [
         (&b"PK\x03\x04"[..], "workbook"),
         (b"\x1f\x8b\x08", "gunzip"),
         (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
     ] {
-        assert!(read_csv(signature).unwrap_err().contains(expected_word));
+        assert!(read_csv(magic_bytes).unwrap_err().contains(expected_word));
     }
 }
 
@@ -259,23 +259,33 @@ fn json_is_read_in_every_layout() {
 
 #[test]
 fn json_keys_may_be_numbers_nested_fields_or_several_fields() {
-    let key_of = |key: &str, text: &str| {
-        let rows = read(text.as_bytes(), &options_for(Format::Ndjson, Some(key))).unwrap();
+    let line_and_key = |key_fields: &str, text: &str| {
+        let rows = read(
+            text.as_bytes(),
+            &options_for(Format::Ndjson, Some(key_fields)),
+        )
+        .unwrap();
         rows[0]
             .split_once('=')
             .map_or_else(|| rows[0].clone(), |(key, _)| key.to_owned())
     };
     assert_eq!(
-        key_of("iccid", r#"{"iccid":89490200001234567890}"#),
+        line_and_key("iccid", r#"{"iccid":89490200001234567890}"#),
         "1 89490200001234567890"
     );
-    assert_eq!(key_of("_id", r#"{"_id":{"$oid":"5f1b"},"a":1}"#), "1 5f1b");
-    assert_eq!(key_of("a.b", r#"{"a":{"b":"x"}}"#), "1 x");
-    assert_eq!(key_of("a.b", r#"{"a.b":"y","a":{"b":"x"}}"#), "1 y");
-    assert_eq!(key_of("id", r#"{"id":1.50}"#), "1 1.5");
-    assert!(key_of("id", r#"{"id":[]}"#).contains("neither text nor a number"));
-    assert_eq!(key_of("site, a.b", r#"{"site":"x","a":{"b":7}}"#), "1 x/7");
-    assert_eq!(key_of(":row", r#"{"a":1}"#), "1 1");
+    assert_eq!(
+        line_and_key("_id", r#"{"_id":{"$oid":"5f1b"},"a":1}"#),
+        "1 5f1b"
+    );
+    assert_eq!(line_and_key("a.b", r#"{"a":{"b":"x"}}"#), "1 x");
+    assert_eq!(line_and_key("a.b", r#"{"a.b":"y","a":{"b":"x"}}"#), "1 y");
+    assert_eq!(line_and_key("id", r#"{"id":1.50}"#), "1 1.5");
+    assert!(line_and_key("id", r#"{"id":[]}"#).contains("neither text nor a number"));
+    assert_eq!(
+        line_and_key("site, a.b", r#"{"site":"x","a":{"b":7}}"#),
+        "1 x/7"
+    );
+    assert_eq!(line_and_key(":row", r#"{"a":1}"#), "1 1");
 }
 
 #[test]

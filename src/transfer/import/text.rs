@@ -152,9 +152,11 @@ impl<R: Read> TextReader<R> {
         text_reader.decoder = match declared_encoding {
             _ if is_utf16 => Ok(UTF_16LE.new_decoder()),
             Some(Encoding::CodePage850) if !text_reader.has_bom => {
-                let mut upper_half = CODE_PAGE_850.chars();
+                let mut non_ascii_chars = CODE_PAGE_850.chars();
                 Err(std::array::from_fn(|_| {
-                    upper_half.next().unwrap_or(char::REPLACEMENT_CHARACTER)
+                    non_ascii_chars
+                        .next()
+                        .unwrap_or(char::REPLACEMENT_CHARACTER)
                 }))
             }
             Some(Encoding::Standard(encoding)) => Ok(encoding.new_decoder()),
@@ -213,10 +215,10 @@ impl<R: Read> TextReader<R> {
         let raw_chunk = self.raw_chunk.get(self.raw_offset..).unwrap_or_default();
         self.text_offset = 0;
         let malformed_byte = match &mut self.decoder {
-            Err(upper_half) => {
+            Err(non_ascii_chars) => {
                 self.text.clear();
                 for byte in raw_chunk {
-                    let character = upper_half
+                    let character = non_ascii_chars
                         .get(usize::from(*byte).wrapping_sub(128))
                         .copied();
                     let character = character.unwrap_or(char::from(*byte));

@@ -141,7 +141,7 @@ impl Write for LimitedTempFile<'_> {
         self.written_bytes += bytes.len() as u64;
         self.size_limit
             .check(self.written_bytes, workbook::SAVE_AS_CSV_ADVICE)?;
-        self.disk.check_space().map_err(io::Error::other)?;
+        self.disk.check_accepts_writes().map_err(io::Error::other)?;
         self.file.write_all(bytes).map_err(disk_error)?;
         Ok(bytes.len())
     }

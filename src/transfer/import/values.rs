@@ -35,9 +35,9 @@ pub struct JsonSplitter<R> {
     nested_array: Option<NestedArray>,
 }
 
-/// The reader's state in a file whose rows are in an array inside an object.
+/// The splitter's state if the values are the elements of an array inside an object.
 struct NestedArray {
-    /// The path of the array with the rows, such as `data.items`.
+    /// The path of the array within the object, such as `data.items`.
     path: String,
     outer_object_scanner: OuterObjectScanner,
     /// Whether the reader is inside the array.
@@ -139,7 +139,8 @@ impl<R: BufRead> JsonSplitter<R> {
         self.text.trim_ascii()
     }
 
-    /// Reads the text of the next value without validating it.
+    /// Reads the next value into `text`, without validating it. Returns the value's line number and
+    /// whether it is too long, or `None` at the end of the file.
     pub fn next_value(&mut self) -> io::Result<Option<RowInfo>> {
         loop {
             if !self.advance_to_element()? {

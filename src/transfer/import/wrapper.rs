@@ -18,8 +18,8 @@ const FIELD_NAME_BYTES_MAX: usize = 256;
 /// The maximum number of arrays that are considered as candidates for holding the rows.
 const CANDIDATE_ARRAYS_MAX: usize = 16;
 
-/// An array is never chosen automatically to supply the rows if its path contains one of these
-/// names. A failing web service may return such an array in place of its data.
+/// Automatic detection skips an array whose path contains one of these names, because a failing web
+/// service may return such an array in place of its data.
 const IGNORED_ARRAY_NAMES: [&str; 5] = ["error", "errors", "warnings", "messages", "links"];
 
 /// Scans JSON for arrays. It searches inside objects, but not inside other arrays.
@@ -43,7 +43,7 @@ impl OuterObjectScanner {
     pub fn next_array(
         &mut self,
         reader: &mut impl BufRead,
-        line: &mut u64,
+        line_number: &mut u64,
     ) -> io::Result<Option<String>> {
         loop {
             let chunk = reader.fill_buf()?;
@@ -57,7 +57,7 @@ impl OuterObjectScanner {
             }
 
             let array_start = chunk.iter().position(|byte| {
-                *line += u64::from(*byte == b'\n');
+                *line_number += u64::from(*byte == b'\n');
                 self.scan_byte(*byte)
             });
             let consumed_bytes = array_start.map_or(chunk.len(), |offset| offset + 1);
@@ -145,8 +145,8 @@ fn find_candidate_arrays(mut reader: impl BufRead) -> io::Result<Vec<String>> {
 /// Finds the array of rows in a file that is a single object. `key` names the rows' key field, such
 /// as `id`. Returns a `--key` value that selects the rows, such as `results[].id`.
 ///
-/// Returns `None` if the file has no candidate array. Otherwise fails unless exactly one candidate
-/// has the key field in its first row.
+/// The candidates are the file's arrays of objects. Returns `None` if there are none. Otherwise
+/// fails unless exactly one candidate has the key field in its first row.
 pub fn find_nested_key<R: BufRead>(
     open_text: impl Fn() -> io::Result<R>,
     key: Option<&str>,

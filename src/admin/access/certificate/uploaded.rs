@@ -159,8 +159,8 @@ impl CertificateUploads {
             .await?;
 
         let path = self.path.clone();
-        let description = "storing the certificate";
-        worker::run_blocking_io(description, move || change(&path)).await?;
+        let operation = "storing the certificate";
+        worker::run_blocking_io(operation, move || change(&path)).await?;
 
         self.configuration
             .reload(ReloadScope::Certificate)

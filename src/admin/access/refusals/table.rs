@@ -33,7 +33,8 @@ pub enum PresentedCredential {
     NoToken { is_authenticated: bool },
     /// The name of a valid token.
     Token(Arc<str>),
-    /// The hash of an invalid token, and the fleet that it names as its issuer, if any.
+    /// The hash of an invalid token, and the device fleet that the token claims as its issuer
+    /// (`iss`), if any.
     Invalid([u8; 32], Option<Box<str>>),
 }
 

@@ -1,6 +1,6 @@
-//! The claim code is a random secret that lets a person create the cluster's first user. The code
-//! is visible only to the system user who owns the process, and to readers of the process's
-//! terminal or system log. The code is held in memory only, and expires once a user exists.
+//! The claim code is a random secret that lets a person create the cluster's first user. Only the
+//! process's owner, and readers of its terminal or system log, can see the code. It is held in
+//! memory only, and expires once a user exists.
 
 use crate::access::Access;
 use ringfort_base::checksum;

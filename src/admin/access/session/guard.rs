@@ -21,7 +21,8 @@ const UNTHROTTLED_FAILURES_PER_ACCOUNT: u32 = 5;
 /// The longest enforced delay between attempts on one account from one address. It limits an
 /// attacker to about 300 guesses a day.
 const SIGN_IN_WAIT_PER_ACCOUNT_MAX: Duration = Duration::from_secs(300);
-/// Failures allowed per IP address before throttling begins. Several people may share an address.
+/// Failures allowed per IP address before throttling begins. The limit is higher than that of one
+/// account, because several people may share an address.
 const UNTHROTTLED_FAILURES_PER_ADDRESS: u32 = 20;
 /// The longest enforced delay between attempts from one address. It is short, because other people
 /// may share the address.
@@ -169,7 +170,8 @@ impl SignInThrottler {
             .collect()
     }
 
-    /// Subtracts failures that the audit log has recorded.
+    /// Subtracts `count` from the unrecorded failures of `group`, after the audit log has recorded
+    /// them. The group `None` stands for `overflow_count`.
     fn mark_recorded(&mut self, group: Option<&FailureGroup>, count: u64) {
         let Some(group) = group else {
             self.overflow_count = self.overflow_count.saturating_sub(count);

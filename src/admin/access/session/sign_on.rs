@@ -40,8 +40,8 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 pub const CALLBACK_PATH: &str = "/sign-in/oidc/callback";
-/// For throttling, a failed single sign-on counts as a failed sign-in to this account name. No user
-/// can have this name.
+/// The account name under which the throttle counts failed single sign-ons. No user can have this
+/// name.
 pub(super) const THROTTLE_ACCOUNT: &str = "<sign-on>";
 /// How long `SignOn::begin` reuses a discovery result. Anybody can begin a sign-in, so without this
 /// cache anybody could make the node flood the provider with requests.
@@ -115,9 +115,9 @@ pub enum SignOnTestError {
     /// The provider's token endpoint fails, or rejects Ringfort's OAuth client credentials.
     #[error("{reason}")]
     TokenEndpoint { reason: String },
-    /// The provider rejects Ringfort as an OAuth client, but the settings may be right. No sign-in
-    /// has supplied the real redirect URI yet, so the test sent a placeholder, which may be what
-    /// the provider rejects.
+    /// The provider rejects Ringfort as an OAuth client, but the settings may still be right: the
+    /// cause may be the test's placeholder redirect URI. The real URI is known only after a sign-in
+    /// on this machine.
     #[error(
         "{reason}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
     )]

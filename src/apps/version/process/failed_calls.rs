@@ -14,9 +14,9 @@ impl Process {
     /// Ends a call that failed with an HTTP status. Typically, the app's code sent a request and
     /// did not catch the error response.
     pub(super) fn fail_on_error_response(&mut self, call_number: u64, status: u16) {
-        // A status other than 500 means that a dependency failed, which is not the app's fault.
-        // This call may have no record of that failure, because it awaited a promise that another
-        // call created. It then takes the process's latest dependency failure.
+        // A status other than 500 means that a dependency failed, which is not the app's fault. The
+        // call has no record of that failure if it awaited a promise that another call created. In
+        // that case, attribute the process's latest dependency failure to it.
         if status != 500
             && let Some(open_call) = self.open_calls.get_mut(&call_number)
             && open_call.dependency_failure.is_none()
@@ -51,9 +51,9 @@ impl Process {
     /// Records a failure that the engine has reported for a call, and ends the call. With
     /// `Cause::Status500` or `Cause::Unhandled`, the call stays open.
     pub(super) fn fail_call(&mut self, call_number: u64, cause: Cause, thrown_error: ThrownError) {
-        // The job's own timeout (`AbortSignal.timeout`) has fired while the job was waiting for an
-        // external server. Count that as an outage of the server, although the request has not
-        // failed yet.
+        // A queued job's own timeout (`AbortSignal.timeout`) has fired while the job was waiting
+        // for an external server. Count that as an outage of the server, although the request has
+        // not failed yet.
         if self.role == Role::QueueWorkers
             && thrown_error.class == "TimeoutError"
             && let Some(open_call) = self
@@ -124,8 +124,8 @@ impl Process {
         self.finish_call(call_number, Err(error));
     }
 
-    /// Whether the call runs a stored object's method on this node's copy of the object, which may
-    /// be stale.
+    /// Whether the call runs a method of a persistent JavaScript object on this node's copy of the
+    /// object's state, which may be stale.
     fn is_speculative(&self, call_number: u64) -> bool {
         self.open_calls
             .get(&call_number)

@@ -111,13 +111,13 @@ fn the_headline_is_the_most_serious_finding() {
             "1 pair of copies differs for 14 s. They will be equal when all machines with their data are up."
         )
     );
-    let silent_headline = headline_of_three_nodes(|reports| {
+    let unresponsive_headline = headline_of_three_nodes(|reports| {
         make_differ(&mut reports[0], 1);
         (reports[1].verdict, reports[2].verdict) =
             (AgreementVerdict::Silent, AgreementVerdict::Silent);
     });
     assert_eq!(
-        silent_headline,
+        unresponsive_headline,
         expected_headline(
             "warn",
             "Machines b and c do not answer: their copies are not compared."

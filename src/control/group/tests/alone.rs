@@ -8,8 +8,8 @@ use std::{fs, thread};
 use crate::consensus::{Consensus, ProposalFuture};
 use crate::group::Group;
 use crate::group::tests::{
-    accept_loss, add_session, add_token, bootstrap_command, open_single_node, put_admin,
-    put_bucket, recovery_params, remove_bucket, set_many_columns,
+    add_session, add_token, bootstrap_command, open_single_node, put_admin, put_bucket,
+    recovery_params, remove_bucket, repair_with_data_loss, set_many_columns,
 };
 use crate::{recover, snapshot};
 use ringfort_base::id::NodeId;
@@ -171,8 +171,8 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
     );
     let piped_bytes = fs::read(&fifo_path).unwrap();
     let state_before = node_thread.join().unwrap();
-    // The FIFO received exactly one snapshot. That snapshot holds the state from when the snapshot
-    // was triggered, not the final state.
+    // The FIFO received exactly one snapshot. It holds the state at the time it was triggered, not
+    // the final state.
     let snapshot_bytes = piped_bytes;
     let decoded_snapshot = snapshot::decode(&snapshot_bytes).unwrap();
     let snapshot_round: u32 = decoded_snapshot.state.buckets["a"].csv_columns[0]
@@ -181,7 +181,8 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
         .unwrap()
         .parse()
         .unwrap();
-    // Four entries precede round 0: the membership, the leader's blank entry, and two commands.
+    // Four log entries precede round 0 of `fill_log`: the membership, the leader's blank entry, and
+    // two commands.
     assert_eq!(
         decoded_snapshot.last_entry.unwrap().index,
         u64::from(snapshot_round) + 4
@@ -258,7 +259,7 @@ async fn the_repair_of_a_damaged_snapshot_reports_the_loss_and_reuses_no_id() {
     let mut bytes = fs::read(&snapshot_path).unwrap();
     bytes[9] ^= 1;
     fs::write(&snapshot_path, bytes).unwrap();
-    let losses = accept_loss(&dir, &data_dir.path().join("aside-2"));
+    let losses = repair_with_data_loss(&dir, &data_dir.path().join("aside-2"));
     assert!(
         losses
             .iter()

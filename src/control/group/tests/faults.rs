@@ -67,21 +67,25 @@ async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
     let mut cluster = Cluster::with_nodes(3).await;
     let should_stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..3)
-        .map(|writer| {
+        .map(|writer_index| {
             spawn(
                 "control command",
-                create_buckets(Arc::clone(&cluster.net), writer, Arc::clone(&should_stop)),
+                create_buckets(
+                    Arc::clone(&cluster.net),
+                    writer_index,
+                    Arc::clone(&should_stop),
+                ),
             )
         })
         .collect();
     wait_for_progress(&cluster, &[1, 2, 3]).await;
     let mut leader_changes = 0;
-    for fault in 0..4 {
+    for fault_index in 0..4 {
         let leader = cluster.wait_for_leader().await;
         let followers: Vec<_> = (1..=3).filter(|node| *node != leader).collect();
-        match fault {
+        match fault_index {
             0 => cluster.isolate(leader),
-            1 => cluster.freeze(leader),
+            1 => cluster.drop_all_traffic_of(leader),
             2 => followers
                 .iter()
                 .for_each(|to| cluster.cut_link(leader, *to)),
@@ -95,7 +99,7 @@ async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
                 .is_some_and(|new_leader| new_leader.0 != leader),
         );
         cluster.heal_network();
-        if fault == 3 {
+        if fault_index == 3 {
             cluster.start(leader, StartMode::Existing).await;
         }
         wait_for_progress(&cluster, &[1, 2, 3]).await;

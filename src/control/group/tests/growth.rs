@@ -198,7 +198,7 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
     // Give the learner (node 4) an entry that the survivor lacks.
     cluster.isolate(survivor);
     cluster.commit(4, put_bucket("only-elsewhere")).await;
-    let learners_last_entry = cluster.node(4).status().last_entry;
+    let learner_last_entry = cluster.node(4).status().last_entry;
     for node in 1..=3 {
         cluster.kill(node).await;
     }
@@ -206,7 +206,7 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
     let dir = cluster.dir(survivor);
     let survivor_state = recover::read_survivor(&dir).unwrap();
     assert!(
-        survivor_state.last_entry < learners_last_entry,
+        survivor_state.last_entry < learner_last_entry,
         "whoever asks can tell"
     );
     assert!(
@@ -264,7 +264,7 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
     for request in [
         Request::Status,
         Request::PreVoteCheck {
-            last_entry: learners_last_entry,
+            last_entry: learner_last_entry,
         },
         Request::Propose(Blob(put_bucket("old").to_bytes().into())),
     ] {

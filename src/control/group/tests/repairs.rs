@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::consensus::Consensus;
 use crate::group::StartMode;
 use crate::group::tests::{
-    Cluster, accept_loss, add_token, bucket_names, eventually, journal_identity, put_bucket,
-    recovery_params, remove_bucket, set_many_columns,
+    Cluster, add_token, bucket_names, eventually, journal_identity, put_bucket, recovery_params,
+    remove_bucket, repair_with_data_loss, set_many_columns,
 };
 use crate::recover::salvage;
 use crate::types::{EntryId, Members, MembershipEntry};
@@ -145,6 +145,7 @@ async fn restarts_do_not_postpone_the_snapshot() {
 
 const FIRST_SEGMENT_FILE: &str = "000000000001.seg";
 
+/// Corrupts the file by flipping one bit in the first occurrence of `text`.
 fn flip_bit_in(path: &Path, text: &[u8]) {
     let mut bytes = fs::read(path).unwrap();
     let offset = bytes
@@ -176,13 +177,15 @@ fn old_files_dir(cluster: &Cluster) -> PathBuf {
     cluster.dir(1).with_extension("lost")
 }
 
+/// Checks that node 1 refuses an automatic repair, and then repairs it as an operator would.
+/// Returns the descriptions of what was lost, and the repaired state.
 fn repair(cluster: &Cluster) -> (Vec<String>, State) {
     let dir = cluster.dir(1);
     assert!(
         salvage::repair_member_if_damaged(&dir, journal_identity(1)).is_err(),
         "a single node waits for an operator"
     );
-    let losses = accept_loss(&dir, &old_files_dir(cluster));
+    let losses = repair_with_data_loss(&dir, &old_files_dir(cluster));
     (losses, recover::read_state(&dir).unwrap().0)
 }
 
@@ -289,20 +292,20 @@ async fn an_older_directory_is_refused_and_does_not_replace_the_newer_state() {
 
 #[tokio::test]
 async fn an_interrupted_repair_is_repeated_or_completed() {
-    for is_between_renames in [false, true] {
+    for crashed_between_renames in [false, true] {
         let (mut cluster, state_before) = stopped_node_with_four_buckets().await;
         let dir = cluster.dir(1);
         fs::remove_file(dir.join("superblock")).unwrap();
         let (losses, _) = repair(&cluster);
 
         fs::rename(&dir, dir.with_extension("fresh")).unwrap();
-        if is_between_renames {
+        if crashed_between_renames {
             fs::create_dir(&dir)
         } else {
             fs::rename(old_files_dir(&cluster), &dir)
         }
         .unwrap();
-        let losses_of_retry = accept_loss(&dir, &old_files_dir(&cluster));
+        let losses_of_retry = repair_with_data_loss(&dir, &old_files_dir(&cluster));
         assert!(
             losses_of_retry[0].contains(&losses[0]),
             "{losses_of_retry:?}"

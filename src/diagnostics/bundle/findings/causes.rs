@@ -42,6 +42,8 @@ struct LastingChange {
     series: Series,
     change_kind: ChangeKind,
     impact: Impact,
+    /// Whether the change is reported as a problem: it is a failure or a slowdown, or it may have
+    /// caused alarms.
     is_fault: bool,
     affected_resources: Vec<Resource>,
     /// The import sources that load data into the affected bucket. Empty unless the change is about
@@ -218,7 +220,7 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
             resources.first() == Some(resource)
                 || (*resource != Resource::APP && resources.contains(resource))
         };
-        let is_about_error = |finding: &&mut Finding| {
+        let matches_error = |finding: &&mut Finding| {
             finding.code != Some(Code::AppAlarm) && finding.resources.iter().any(is_error_resource)
         };
 
@@ -228,7 +230,7 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
             .first()
             .is_some_and(|resource| resource.kind != ResourceKind::Server);
         let error_count = number_at(error, "/count").unwrap_or(0);
-        if let Some(finding) = current_findings.iter_mut().find(is_about_error) {
+        if let Some(finding) = current_findings.iter_mut().find(matches_error) {
             // A finding without an alarm code is a lasting change, which already lists its errors.
             let should_add_error =
                 finding.code.is_some() && finding.errors.len() < ERRORS_SHOWN_MAX;
@@ -269,7 +271,7 @@ impl LastingChange {
             parse_at(impact, "").unwrap_or(Impact::WorkFails)
         });
         let is_fault = impact != Impact::Changed;
-        let needs_caveat = !is_fault && change_kind != ChangeKind::Floods;
+        let may_be_intentional = !is_fault && change_kind != ChangeKind::Floods;
 
         let mut evidence = Vec::from_iter(describe_hot_key(documents, change_json));
         evidence.extend(describe_missing_secret(documents, change_json));
@@ -298,7 +300,7 @@ impl LastingChange {
                 .collect(),
             evidence,
             unknown: match documents.get("outcomes") {
-                Some(outcomes) if needs_caveat => text_at(outcomes, "/caveat"),
+                Some(outcomes) if may_be_intentional => text_at(outcomes, "/caveat"),
                 Some(_) | None => String::new(),
             },
             to_do: text_at(change_json, "/to_do"),
@@ -309,7 +311,7 @@ impl LastingChange {
 
         let affected_resources = known_resources(change_json, "/affected");
         let series: Series = parse_at(change_json, "").unwrap_or_default();
-        let import_sources = sources_of_missing_keys(documents, &series);
+        let import_sources = import_sources_for_missing_keys(documents, &series);
         Self {
             finding,
             series,
@@ -342,7 +344,7 @@ impl LastingChange {
             .is_some_and(|resource| alarm.resources.contains(&resource));
 
         if matches!(code, Code::AccessRefused | Code::RequestsRefused) {
-            // The last resource of a lasting change is the caller, such as a token.
+            // A lasting change lists the caller, such as a token, last among its resources.
             let is_same_caller = self
                 .finding
                 .resources
@@ -469,7 +471,7 @@ impl LastingChange {
         ) && (self.impact == Impact::RequestsFail
             || !self.finding.linked_changes.is_empty())
             && CallerLabel(&self.series.token).resource().kind == ResourceKind::Fleet;
-        let fails_app_calls =
+        let do_app_calls_fail =
             self.impact == Impact::RequestsFail && self.affected_resources.contains(&Resource::APP);
         let concerns_objects = alarm.code == Some(Code::AppAlarm)
             && alarm
@@ -481,7 +483,7 @@ impl LastingChange {
         let is_soon_after = times.is_some_and(|(raised_ms, began_ms)| {
             (began_ms..began_ms + APP_ALARM_DELAY_MS_MAX).contains(&raised_ms)
         });
-        (is_fleet_refused || fails_app_calls) && concerns_objects && is_soon_after
+        (is_fleet_refused || do_app_calls_fail) && concerns_objects && is_soon_after
     }
 
     /// Whether this change began more than [`START_TIME_TOLERANCE_MS`] after the alarm was raised.
@@ -492,9 +494,10 @@ impl LastingChange {
 
     /// Adds this change to the finding of the alarm that explains it.
     fn attach_to(self, alarm: &mut Finding) {
-        // Prefer this change's suspected causes (`linked_changes`) to the alarm's. They are more
-        // precise, because a lasting change records when calls last succeeded. Keep the alarm's
-        // list only if another change is already attached.
+        // `linked_changes` lists the edits of data or settings that may have caused a problem. This
+        // lasting change's list replaces the alarm's, and is more precise because a lasting change
+        // records when calls last succeeded. If another lasting change is already attached to the
+        // alarm, the lists are merged instead.
         if self.change_kind == ChangeKind::Fails && alarm.code.is_some_and(Code::is_about_usage) {
             if alarm.concurrent_changes.is_empty() {
                 alarm.linked_changes.clear();
@@ -527,7 +530,7 @@ fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
         .collect()
 }
 
-fn sources_of_missing_keys(documents: &Documents, series: &Series) -> Vec<Resource> {
+fn import_sources_for_missing_keys(documents: &Documents, series: &Series) -> Vec<Resource> {
     let fills_bucket = |source: &&Value| {
         series.is_miss()
             && series.kind == SeriesKind::Bucket

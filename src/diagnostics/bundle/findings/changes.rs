@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{Finding, PAST_EVENTS_MAX, alarm_facts, parse_at};
 use crate::bundle::documents::{Documents, document_items, items_at, text_at};
-use crate::timeline::suspects::{Onset, SuspectChange, Suspects};
+use crate::timeline::suspects::{OnsetPrecision, SuspectChange, Suspects};
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
 use ringfort_observe::outcomes::{Series, SeriesResult, WRITES};
@@ -41,7 +41,7 @@ pub(super) fn add_suspects_and_advice(
     finding: &mut Finding,
 ) {
     if Code::from_name(&text_at(alarm, "/code")) == Some(Code::AppAlarm) {
-        return link_deployment(bundle_files, finding);
+        return add_deployment_suspect(bundle_files, finding);
     }
 
     let is_client_or_config_code = |code: &Code| {
@@ -70,9 +70,9 @@ pub(super) fn add_suspects_and_advice(
         .unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))
         ..=onsets_ms.fold(since_ms, u64::max) + 1000;
     let onset_precision = if code == Code::AppFailing && !facts.onsets_ms.is_empty() {
-        Onset::Exact
+        OnsetPrecision::Exact
     } else {
-        Onset::AlarmTimeOnly
+        OnsetPrecision::AlarmTimeOnly
     };
     let mut changes = timeline_changes(bundle_files);
 
@@ -174,7 +174,7 @@ fn describe_rejected_deliveries(bundle_files: &Documents, sinks: &[Resource]) ->
 
 /// If a deployment came just before an alarm from the app, adds the deployment to `finding` as a
 /// possible cause. The new version may raise the alarm by mistake.
-fn link_deployment(bundle_files: &Documents, finding: &mut Finding) {
+fn add_deployment_suspect(bundle_files: &Documents, finding: &mut Finding) {
     let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
         return;
     };
@@ -191,7 +191,7 @@ fn link_deployment(bundle_files: &Documents, finding: &mut Finding) {
         &deployments,
         &[Resource::APP],
         None,
-        (&onset_range_ms, Onset::Approximate),
+        (&onset_range_ms, OnsetPrecision::Approximate),
     )
     .linked_changes;
     if !finding.linked_changes.is_empty() {
@@ -300,8 +300,8 @@ pub(super) fn describe_staged_and_paused(bundle_files: &Documents) -> Vec<String
 
     let paused = [("Task", "tasks"), ("Source", "sources"), ("Sink", "sinks")]
         .into_iter()
-        .flat_map(|(kind, document)| {
-            let paused = document_items(bundle_files, document, &format!("/{document}"))
+        .flat_map(|(kind, file_name)| {
+            let paused = document_items(bundle_files, file_name, &format!("/{file_name}"))
                 .iter()
                 .filter(|item| text_at(item, "/state") == "paused");
             paused.map(move |item| format!("{kind} `{}` is paused.", text_at(item, "/name")))
@@ -327,10 +327,10 @@ fn describe_staged(staged_version: &Value) -> String {
 
 /// The latest changes that can remove data or access.
 pub(super) fn destructive_changes(bundle_files: &Documents) -> Vec<String> {
-    let removals = timeline_changes(bundle_files)
+    let changes = timeline_changes(bundle_files)
         .into_iter()
         .filter(|change| change.effects.is_destructive);
-    removals
+    changes
         .take(2 * PAST_EVENTS_MAX)
         .map(|change| format!("{}: {}", change.at, change.text))
         .collect()

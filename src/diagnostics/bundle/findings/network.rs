@@ -203,8 +203,9 @@ impl LossyLinks {
 /// bad link cannot show which end is at fault.
 pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
     let mut links = all_peer_links(documents);
-    // Ignore links to a machine that is down, because their ping statistics are stale. A failed
-    // connection attempt means that the peer is down, unless the link has broken repeatedly.
+    // Ignore links to a machine that is down, because their ping statistics are stale. A machine
+    // counts as down if a connection attempt to it has failed. The exception is a link that has
+    // broken repeatedly, which counts as unreliable instead.
     links.retain(|link| {
         link.peer.answered_pings > 0
             && (link.peer.connect_failure.is_none() || link.peer.broken_connections > 1)
@@ -223,7 +224,7 @@ pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
         (first_link.from_node, &first_link.from_name),
         (first_link.peer.node, &first_link.peer.name),
     ];
-    let common_machine = endpoints.into_iter().find(|(node, _)| {
+    let common_endpoint = endpoints.into_iter().find(|(node, _)| {
         endpoint_pairs.len() > 1 && bad_links.iter().all(|link| link.has_endpoint(*node))
     });
 
@@ -243,14 +244,14 @@ pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
         && bad_links
             .iter()
             .all(|link| link.peer.late_pings * 10 < link.peer.answered_pings);
-    let common_machine = if may_be_coincidence {
+    let common_endpoint = if may_be_coincidence {
         None
     } else {
-        common_machine
+        common_endpoint
     };
 
-    let mut finding = match common_machine {
-        Some((node, name)) => blame_common_machine(
+    let mut finding = match common_endpoint {
+        Some((node, name)) => blame_common_endpoint(
             documents,
             node,
             name,
@@ -285,7 +286,7 @@ pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
         },
     ));
 
-    if !busy_machines.is_empty() && common_machine.is_none() {
+    if !busy_machines.is_empty() && common_endpoint.is_none() {
         finding.cause += &format!(
             " The processors of {} are fully used, which delays their answers.",
             busy_machines.join(", ")
@@ -304,7 +305,7 @@ pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
 
 /// Builds the finding for bad links that all end at `node`. Blames CPU starvation if the node's
 /// timers run late, because a bad network does not delay timers. Otherwise blames the network.
-fn blame_common_machine(
+fn blame_common_endpoint(
     documents: &Documents,
     node: u64,
     machine_name: &str,

@@ -1,4 +1,5 @@
-//! Tests the findings of a diagnostics bundle's report, with hard-coded JSON documents as input.
+//! Tests the findings (the diagnosed problems and their causes) in a diagnostics bundle's report.
+//! The input is hard-coded JSON documents.
 
 use serde_json::{Value, json};
 

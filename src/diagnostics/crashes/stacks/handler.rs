@@ -109,6 +109,7 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
             for (signal, previous_action) in FATAL_SIGNALS.iter().zip(&state.previous_actions) {
                 libc::sigaction(*signal, previous_action, ptr::null_mut());
             }
+            // A signal that a process has sent does not recur by itself, so raise it again.
             if !is_fault {
                 libc::signal(signal, libc::SIG_DFL);
                 libc::raise(signal);

@@ -36,9 +36,9 @@ impl SampleBuffers {
         }
     }
 
-    /// Loads the stored history. Also sets `monotonic_offset_ms`, because the monotonic time
-    /// restarts at zero with each process. New samples then follow the stored ones, with a gap for
-    /// the downtime.
+    /// Loads the stored samples, and sets `monotonic_offset_ms` so that new samples follow them
+    /// after a gap for the downtime. The offset is needed because the clock behind
+    /// `Sample::monotonic_ms` restarts with each process.
     pub(super) fn restore(&mut self, stored: StoredHistory, now_ms: u64) {
         let Some(last_sample) = stored.minutes.last() else {
             return;

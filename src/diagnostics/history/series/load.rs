@@ -1,6 +1,6 @@
-//! Builds the load report that a node sends to its peers, each time the counters are sampled. The
-//! report has the request rate, the disk space, the CPU load, the progress of incoming handoffs,
-//! and digests for comparing replicas.
+//! Builds the load report that a node sends to its peers each time it samples its metrics. The
+//! report has the request rate, the disk space, the CPU load, the progress of handoffs (transfers
+//! of partitions to this node), and digests for comparing replicas.
 
 use crate::history::series::{Range, Sampler};
 use ringfort_base::limits::METRICS_SAMPLE_INTERVAL;
@@ -10,6 +10,7 @@ use ringfort_proto::cluster::member::message::{DiskUsageReport, HandoffReport};
 use ringfort_runtime::cluster::status::LoadReport;
 
 impl Sampler {
+    /// Publishes this node's load report, and samples the histogram of disk sync durations.
     pub(crate) fn publish_load_report(&self) {
         let requests_per_s = self.requests_per_s();
         let space = self.disk.space();

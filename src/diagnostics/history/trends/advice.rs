@@ -14,7 +14,7 @@ use ringfort_observe::outcomes::{
 )]
 pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
     let series = &trend.series;
-    let has_reported_failures = |view: &SeriesView| {
+    let is_worker_reported_failure = |view: &SeriesView| {
         view.series.object == series.object
             && view.series.result == SeriesResult::Failed
             && (view.series == *series || view.last_minute > 0.0)
@@ -61,7 +61,7 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
             "Check the sink's receiver."
         }
         SeriesResult::Failed | SeriesResult::Retry
-            if all_series.iter().any(has_reported_failures) =>
+            if all_series.iter().any(is_worker_reported_failure) =>
         {
             "The workers take these jobs, and report the failures themselves. Their errors are stored with the jobs: \
              read them on the queue's page at the site."
@@ -131,7 +131,7 @@ fn advice_for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str 
             .filter(|view| view.last_minute > 0.0)
             .map(|view| &view.series)
     };
-    let has_other_worker = series.activity == JOB_TAKES
+    let has_worker_with_other_token = series.activity == JOB_TAKES
         && active_series().any(|other| {
             other.activity == JOB_TAKES
                 && other.object == series.object
@@ -147,7 +147,7 @@ fn advice_for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str 
         SeriesKind::Queue if series.activity == NEW_JOBS => {
             "Check the programs and exports that put jobs into this queue."
         }
-        SeriesKind::Queue if has_other_worker => {
+        SeriesKind::Queue if has_worker_with_other_token => {
             "Workers with another token take jobs of this queue too. Check whether they are meant to."
         }
         SeriesKind::Queue if series.activity != JOB_PUTS && has_empty_polls(trend, all_series) => {

@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 use super::advice;
 use super::view::{Impact, LastingChange, OutcomesView, SeriesView};
 use crate::timeline::EntryView;
-use crate::timeline::suspects::{Onset, SETTING_EFFECT_DELAY_MS, SuspectChange, Suspects};
+use crate::timeline::suspects::{OnsetPrecision, SETTING_EFFECT_DELAY_MS, SuspectChange, Suspects};
 use ringfort_base::{sort, time};
 use ringfort_observe::outcomes::causes::SymptomGroup;
 use ringfort_observe::outcomes::dependencies::{BlockingCondition, Dependencies};
@@ -33,7 +33,9 @@ use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 const FINDINGS_MAX: usize = 20;
 /// A finding lists at most this many of its group's `effects`, and as many of its `related` trends.
 const RELATED_TRENDS_MAX: usize = 8;
+/// The maximum number of series that `describe_other_series` lists.
 const OTHER_SERIES_MAX: usize = 3;
+/// The maximum number of error messages in a finding.
 const ERRORS_MAX: usize = 3;
 /// A crash of the app's process counts as evidence only if it occurred at least this many times.
 const CRASH_COUNT_MIN: u64 = 3;
@@ -54,63 +56,63 @@ pub(super) struct ClusterEvidence<'s> {
 }
 
 impl ClusterEvidence<'_> {
-    /// Turns causes into findings, the worst impact first. `timeline` holds the cluster's events,
-    /// oldest first.
+    /// Turns symptom groups into findings, the worst impact first. `timeline` holds the cluster's
+    /// events, oldest first.
     pub(super) fn build_findings(
         &self,
-        mut causes: Vec<SymptomGroup>,
+        mut groups: Vec<SymptomGroup>,
         timeline: Vec<EntryView>,
     ) -> Vec<LastingChange> {
-        causes.retain_mut(|cause| {
+        groups.retain_mut(|group| {
             let is_real = |trend: &Trend| !is_caused_by_lost_machine(trend, &timeline, self.now_ms);
-            cause.related.retain(is_real);
-            if !is_real(&cause.lead) && cause.effects.is_empty() && !cause.related.is_empty() {
-                cause.lead = cause.related.remove(0);
+            group.related.retain(is_real);
+            if !is_real(&group.lead) && group.effects.is_empty() && !group.related.is_empty() {
+                group.lead = group.related.remove(0);
             }
-            is_real(&cause.lead) || !cause.effects.is_empty()
+            is_real(&group.lead) || !group.effects.is_empty()
         });
 
         let changes = Vec::from_iter(
             timeline
                 .into_iter()
                 .rev()
-                .filter_map(|it| SuspectChange::new(it.at, it.text, it.facts?)),
+                .filter_map(|entry| SuspectChange::new(entry.at, entry.text, entry.facts?)),
         );
 
-        // Merge causes that have the same suspects. A change that breaks several components then
+        // Merge groups that have the same suspects. A change that breaks several components then
         // yields a single finding.
-        let mut merged_causes: Vec<(SymptomGroup, Suspects)> = Vec::new();
-        for mut cause in causes.into_iter().take(FINDINGS_MAX) {
-            let mut suspects = self.select_suspects(&cause, &changes);
+        let mut merged_groups: Vec<(SymptomGroup, Suspects)> = Vec::new();
+        for mut group in groups.into_iter().take(FINDINGS_MAX) {
+            let mut suspects = self.select_suspects(&group, &changes);
             // If the app has just changed, do not use "not found" results as the lead. The new
             // version may read an optional key that is absent, and fail for an unrelated reason.
             // The first effect becomes the lead instead.
             let may_be_harmless_miss =
-                cause.lead.change == ChangeKind::Fails && !cause.lead.series.is_failure();
+                group.lead.change == ChangeKind::Fails && !group.lead.series.is_failure();
             if may_be_harmless_miss
                 && suspects.changed_resources.contains(&Resource::APP)
-                && !cause.effects.is_empty()
+                && !group.effects.is_empty()
             {
-                let miss = std::mem::replace(&mut cause.lead, cause.effects.remove(0));
-                cause.related.push(miss);
-                suspects = self.select_suspects(&cause, &changes);
+                let miss = std::mem::replace(&mut group.lead, group.effects.remove(0));
+                group.related.push(miss);
+                suspects = self.select_suspects(&group, &changes);
             }
 
             let has_same_suspects = |(other, other_suspects): &&mut (SymptomGroup, Suspects)| {
                 !other_suspects.changed_resources.is_empty()
                     && other_suspects.changed_resources == suspects.changed_resources
-                    && other.lead.has_similar_onset(&cause.lead)
+                    && other.lead.has_similar_onset(&group.lead)
             };
-            match merged_causes.iter_mut().find(has_same_suspects) {
-                Some((existing_cause, _)) => existing_cause.add_as_related(cause),
-                None => merged_causes.push((cause, suspects)),
+            match merged_groups.iter_mut().find(has_same_suspects) {
+                Some((existing_group, _)) => existing_group.add_as_related(group),
+                None => merged_groups.push((group, suspects)),
             }
         }
 
         let mut findings = Vec::from_iter(
-            merged_causes
+            merged_groups
                 .into_iter()
-                .map(|(cause, suspects)| self.build_finding(&cause, suspects)),
+                .map(|(group, suspects)| self.build_finding(&group, suspects)),
         );
         sort::by_key(&mut findings, |finding| {
             (
@@ -138,20 +140,20 @@ impl ClusterEvidence<'_> {
         self.now_ms.saturating_sub(age_s * 1000)
     }
 
-    /// Selects the entries of `changes` that may explain `cause`.
-    fn select_suspects(&self, cause: &SymptomGroup, changes: &[SuspectChange]) -> Suspects {
-        let lead = &cause.lead;
+    /// Selects the entries of `changes` that may explain `group`.
+    fn select_suspects(&self, group: &SymptomGroup, changes: &[SuspectChange]) -> Suspects {
+        let lead = &group.lead;
         if lead.series.result.is_outage() {
             return Suspects::default();
         }
 
-        let onset_range_s = onset_ages_s(lead);
-        let onset_range_ms =
-            self.age_to_wall_ms(*onset_range_s.end())..=self.age_to_wall_ms(*onset_range_s.start());
+        let onset_age_range_s = onset_ages_s(lead);
+        let onset_range_ms = self.age_to_wall_ms(*onset_age_range_s.end())
+            ..=self.age_to_wall_ms(*onset_age_range_s.start());
         let onset = if lead.is_fault() {
-            Onset::Exact
+            OnsetPrecision::Exact
         } else {
-            Onset::Approximate
+            OnsetPrecision::Approximate
         };
         let alarm_code = lead
             .series
@@ -161,7 +163,7 @@ impl ClusterEvidence<'_> {
 
         // Requests that the app itself sends get their permissions from its manifest, not from a
         // token. If they are refused, suspect a change to the app.
-        let mut resources = cause.suspected_resources(self.dependencies);
+        let mut resources = group.suspected_resources(self.dependencies);
         if alarm_code.is_some() && lead.series.is_sent_by_app() {
             resources.extend([Resource::APP]);
         }
@@ -176,20 +178,20 @@ impl ClusterEvidence<'_> {
         let is_refused_by_document = lead.series.kind == SeriesKind::Document
             && lead.series.is_client_request()
             && lead.series.is_error_code();
-        let is_harmless = |change: &&SuspectChange| {
+        let cannot_be_the_cause = |change: &&SuspectChange| {
             is_refused_by_document && change.facts.action == Some(AuditAction::WriteData)
         };
         let changes = Vec::from_iter(
             changes
                 .iter()
-                .filter(|change| !is_harmless(change))
+                .filter(|change| !cannot_be_the_cause(change))
                 .cloned(),
         );
 
         let mut suspects =
             Suspects::select_from(&changes, &resources, alarm_code, (&onset_range_ms, onset));
         if suspects.linked_changes.is_empty() && alarm_code.is_none() {
-            self.add_isolated_writes(cause, &resources, &mut suspects);
+            self.add_write_burst(group, &resources, &mut suspects);
         }
         if suspects.linked_changes.is_empty() && lead.series.is_miss() {
             self.add_changed_task(lead, &resources, &changes, &mut suspects);
@@ -199,11 +201,11 @@ impl ClusterEvidence<'_> {
         // so do not claim that a change broke it. Keep only `linked_changes`, and only if nearly
         // all of its calls have failed.
         if lead.is_fault() && lead.series.kind.belongs_to_app() {
-            let periods = self
-                .traffic
-                .periods(&|it| it.kind == lead.series.kind && it.object == lead.series.object);
+            let periods = self.traffic.periods(&|series| {
+                series.kind == lead.series.kind && series.object == lead.series.object
+            });
             let has_calls_before_onset =
-                |it: &Period| it.start_age_s() > lead.age_s && it.calls > 0.0;
+                |period: &Period| period.start_age_s() > lead.age_s && period.calls > 0.0;
             if !periods.iter().any(has_calls_before_onset) {
                 suspects.shortly_before.clear();
                 suspects.changed_resources.clear();
@@ -215,8 +217,8 @@ impl ClusterEvidence<'_> {
         suspects
     }
 
-    /// Explains reads of missing keys: adds a change to a scheduled task as a suspect if the
-    /// bucket's writes stopped with that change. The task may have been refreshing keys that have a
+    /// Adds a suspect for reads of missing keys: a change to a scheduled task, if the bucket's
+    /// writes stopped when that change was made. The task may have been refreshing keys that have a
     /// TTL, so the misses can begin a whole TTL after the change.
     fn add_changed_task(
         &self,
@@ -225,19 +227,21 @@ impl ClusterEvidence<'_> {
         changes: &[SuspectChange],
         suspects: &mut Suspects,
     ) {
-        let is_write = |it: &Series| it.activity == WRITES && it.result == SeriesResult::Ok;
-        let write_periods = self
-            .traffic
-            .periods(&|it| is_write(it) && it.component() == miss_trend.series.component());
+        let is_write =
+            |series: &Series| series.activity == WRITES && series.result == SeriesResult::Ok;
+        let write_periods = self.traffic.periods(&|series| {
+            is_write(series) && series.component() == miss_trend.series.component()
+        });
 
         for SuspectChange {
             at, text, facts, ..
-        } in changes.iter().filter(|it| it.effects.alters_existing())
+        } in changes
+            .iter()
+            .filter(|change| change.effects.alters_existing())
         {
-            let task = facts
-                .resources
-                .iter()
-                .find(|it| it.kind == ResourceKind::Task && resources.contains(it));
+            let task = facts.resources.iter().find(|resource| {
+                resource.kind == ResourceKind::Task && resources.contains(resource)
+            });
             let change_age_s =
                 time::parse_rfc3339(at).map(|at_ms| self.now_ms.saturating_sub(at_ms) / 1000);
             let Some((task, change_age_s)) = task.zip(change_age_s) else {
@@ -263,40 +267,43 @@ impl ClusterEvidence<'_> {
     /// Adds a burst of writes as a suspect if it coincided with the symptom's onset and has not
     /// recurred. The burst is detected in the request counts, because the timeline does not record
     /// writes by client programs.
-    fn add_isolated_writes(
+    fn add_write_burst(
         &self,
-        cause: &SymptomGroup,
+        group: &SymptomGroup,
         resources: &[Resource],
         suspects: &mut Suspects,
     ) {
-        let onset_range_s = onset_ages_s(&cause.lead);
+        let onset_age_range_s = onset_ages_s(&group.lead);
         let is_candidate = |series: &&Series| {
             [WRITES, DELETES, "uploads"].contains(&series.activity.as_str())
                 && series.result == SeriesResult::Ok
                 && CallerLabel(&series.token).resource().kind == ResourceKind::Token
-                && cause.symptoms().all(|trend| trend.series != **series)
+                && group.symptoms().all(|trend| trend.series != **series)
         };
 
         for series in self.traffic.series().filter(is_candidate) {
-            let Some(bucket) = series.component().filter(|it| resources.contains(it)) else {
+            let Some(bucket) = series
+                .component()
+                .filter(|resource| resources.contains(resource))
+            else {
                 continue;
             };
-            let mut periods = self.traffic.periods(&|it| it == series);
-            periods.retain(|it| {
-                it.calls > 0.0 && it.age_s <= onset_range_s.end() + IDLE_BEFORE_WRITES_S
+            let mut periods = self.traffic.periods(&|other| other == series);
+            periods.retain(|period| {
+                period.calls > 0.0 && period.age_s <= onset_age_range_s.end() + IDLE_BEFORE_WRITES_S
             });
 
             if let Some(first_period) = periods.last()
                 && periods
                     .iter()
-                    .all(|period| onset_range_s.contains(&period.age_s))
+                    .all(|period| onset_age_range_s.contains(&period.age_s))
             {
                 let subject = series.lowercase_subject();
-                let write_count: f64 = periods.iter().map(|it| it.calls).sum();
+                let write_count: f64 = periods.iter().map(|period| period.calls).sum();
                 let started_at =
                     time::rfc3339(self.age_to_wall_ms(first_period.start_age_s()) / 1000 * 1000);
 
-                if may_cause(series, &cause.lead.series) {
+                if may_cause(series, &group.lead.series) {
                     suspects.linked_changes.push(format!(
                         "It began with {subject}: {write_count:.0} at about {started_at}, and none since."
                     ));
@@ -312,14 +319,14 @@ impl ClusterEvidence<'_> {
 
     fn build_finding(
         &self,
-        cause: &SymptomGroup,
+        group: &SymptomGroup,
         Suspects {
             linked_changes,
             changed_resources,
             shortly_before,
         }: Suspects,
     ) -> LastingChange {
-        let lead = &cause.lead;
+        let lead = &group.lead;
         let texts = |trends: &[Trend]| {
             trends
                 .iter()
@@ -328,24 +335,26 @@ impl ClusterEvidence<'_> {
                 .collect()
         };
         let is_external_server_change = lead.series.kind == SeriesKind::Server
-            && changed_resources.iter().all(|it| {
-                it.kind != ResourceKind::Document && *it != Resource::OUTGOING_CALL_SETTINGS
+            && changed_resources.iter().all(|resource| {
+                resource.kind != ResourceKind::Document
+                    && *resource != Resource::OUTGOING_CALL_SETTINGS
             });
         let changed_names =
             Vec::from_iter(changed_resources.iter().map(ToString::to_string)).join(" and of ");
 
-        let faults = Vec::from_iter(cause.symptoms().filter(|it| it.is_fault()));
+        let faults = Vec::from_iter(group.symptoms().filter(|trend| trend.is_fault()));
         let symptoms = [lead]
             .into_iter()
-            .chain(&cause.effects)
+            .chain(&group.effects)
             .chain(faults.iter().copied());
-        let mut affected = BTreeSet::from_iter(symptoms.filter_map(|it| it.series.component()));
+        let mut affected =
+            BTreeSet::from_iter(symptoms.filter_map(|trend| trend.series.component()));
         // Tasks and timers have no outcome counts of their own, so they never appear as symptoms.
         // Count them as affected if they call an export that fails or is slow.
         for export in faults
             .iter()
-            .filter(|it| it.series.kind == SeriesKind::Export)
-            .filter_map(|it| it.series.component())
+            .filter(|trend| trend.series.kind == SeriesKind::Export)
+            .filter_map(|trend| trend.series.component())
         {
             affected.extend(self.dependencies.dependents_of(&export).cloned());
         }
@@ -353,15 +362,15 @@ impl ClusterEvidence<'_> {
         let errors = self.view.errors.iter().filter(|error| {
             // Ignore rare crashes of the app's process, which are probably unrelated. Without this
             // check, they would be listed for every fault in the app's code.
-            let is_isolated_crash =
+            let is_rare_crash =
                 error.resources.first() == Some(&Resource::APP) && error.count < CRASH_COUNT_MIN;
-            cause.has_fault()
-                && !is_isolated_crash
+            group.has_fault()
+                && !is_rare_crash
                 && error.age_s <= lead.age_s
                 && error
                     .resources
                     .first()
-                    .is_some_and(|it| affected.contains(it))
+                    .is_some_and(|resource| affected.contains(resource))
         });
         let errors = errors
             .take(ERRORS_MAX)
@@ -370,7 +379,7 @@ impl ClusterEvidence<'_> {
 
         let next_step = if changed_names.is_empty() || is_external_server_change {
             advice::for_trend(lead, &self.view.series)
-        } else if cause.has_fault() {
+        } else if group.has_fault() {
             "Check that change, and undo it if it was a mistake."
         } else {
             "Check whether that change was meant to have this effect."
@@ -393,23 +402,23 @@ impl ClusterEvidence<'_> {
             text: lead.text.clone(),
             resources: lead.resources.clone(),
             since: time::rfc3339(self.age_to_wall_ms(lead.age_s) / 1000 * 1000),
-            beside: texts(&cause.related),
-            other_series: self.describe_other_series(cause),
+            beside: texts(&group.related),
+            other_series: self.describe_other_series(group),
             to_do: next_step.to_owned(),
             linked: linked_changes,
             shortly_before,
-            impact: cause
+            impact: group
                 .symptoms()
-                .map(|it| impact(it, self.traffic))
+                .map(|trend| impact(trend, self.traffic))
                 .max()
                 .unwrap_or_default(),
             trigger,
-            effects: texts(&cause.effects),
+            effects: texts(&group.effects),
             affected: affected.into_iter().collect(),
             errors,
         };
 
-        match self.blocking_condition(cause) {
+        match self.blocking_condition(group) {
             Some(BlockingCondition {
                 text,
                 advice: to_do,
@@ -429,10 +438,10 @@ impl ClusterEvidence<'_> {
     /// If the lead is a drop in throughput or a growing backlog, returns the condition that
     /// explains it. Such a condition, for example a hung worker, blocks work without causing
     /// errors.
-    fn blocking_condition(&self, cause: &SymptomGroup) -> Option<BlockingCondition> {
-        let series = &cause.lead.series;
+    fn blocking_condition(&self, group: &SymptomGroup) -> Option<BlockingCondition> {
+        let series = &group.lead.series;
         let is_stalled =
-            cause.lead.is_fall() && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
+            group.lead.is_fall() && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
         let has_backlog = matches!(
             series.result,
             SeriesResult::Delayed | SeriesResult::Waiting | SeriesResult::GroupFull
@@ -447,7 +456,7 @@ impl ClusterEvidence<'_> {
             .dependencies
             .blocking_conditions
             .iter()
-            .find(|it| it.resource == component)
+            .find(|condition| condition.resource == component)
             .cloned();
         known_condition.or_else(|| self.detect_hung_workers(component))
     }
@@ -489,9 +498,9 @@ impl ClusterEvidence<'_> {
     /// Describes the busiest other series of the root symptom's object (such as a bucket). Returns
     /// an empty list if the symptom is a failure or slowdown, because the symptom's text already
     /// states the share of affected calls.
-    fn describe_other_series(&self, cause: &SymptomGroup) -> Vec<String> {
-        let object = &cause.lead.series.object;
-        if cause.lead.is_fault() || object.is_empty() {
+    fn describe_other_series(&self, group: &SymptomGroup) -> Vec<String> {
+        let object = &group.lead.series.object;
+        if group.lead.is_fault() || object.is_empty() {
             return Vec::new();
         }
 
@@ -503,7 +512,7 @@ impl ClusterEvidence<'_> {
         );
         others.retain(|view| {
             view.series.object == *object
-                && cause.symptoms().all(|trend| trend.series != view.series)
+                && group.symptoms().all(|trend| trend.series != view.series)
         });
         sort::by(&mut others, |one, other| {
             other.last_minute.total_cmp(&one.last_minute)
@@ -568,7 +577,7 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     // device, whose errors must not outrank a real outage.
     let recent_calls = |select: &dyn Fn(&Series) -> bool| traffic.total(select, MINUTE_S).calls;
     let is_widespread = || {
-        recent_calls(&|it| it.is_client_error() && it.is_failure())
+        recent_calls(&|series| series.is_client_error() && series.is_failure())
             > WIDESPREAD_ERROR_SHARE * recent_calls(&Series::is_client_request)
     };
     let is_caused_by_client =

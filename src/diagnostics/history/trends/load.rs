@@ -63,7 +63,7 @@ pub struct PoolView {
 
 impl Trends {
     pub fn local_load(&self) -> LocalLoad {
-        let pool = |(pool_name, used, limit): (&str, usize, usize)| PoolView {
+        let to_pool_view = |(pool_name, used, limit): (&str, usize, usize)| PoolView {
             machine: self.cluster.identity.name.clone(),
             what: pool_name.to_owned(),
             used: used as u64,
@@ -73,7 +73,7 @@ impl Trends {
         LocalLoad {
             slowest_requests: extremes.slowest_requests(),
             request_counts_by_key: extremes.busiest_keys(),
-            pools: self.permits.pool_usage().map(pool).into(),
+            pools: self.permits.pool_usage().map(to_pool_view).into(),
         }
     }
 
@@ -135,7 +135,7 @@ impl Trends {
             });
         view.busiest.extend(key_views);
 
-        sort::by_key(&mut view.busiest, |it| std::cmp::Reverse(it.requests));
+        sort::by_key(&mut view.busiest, |row| std::cmp::Reverse(row.requests));
         view.busiest.truncate(ROWS_MAX);
         view
     }

@@ -38,12 +38,13 @@ pub struct Snapshot {
 #[derive(Default)]
 pub(super) struct SnapshotCache {
     latest: Option<(Instant, Arc<Snapshot>)>,
-    /// Whether a refresh has started since the history's last ten-second step. This limits
-    /// refreshes to one per step.
+    /// Whether a refresh has started in the current step, a ten-second sampling interval of the
+    /// history. At most one refresh starts per step.
     is_refresh_started: bool,
 }
 
 impl SnapshotCache {
+    /// Allows another refresh, and drops an expired snapshot. Call this once per step.
     pub(super) fn handle_step(&mut self) {
         self.is_refresh_started = false;
         self.latest
@@ -125,7 +126,7 @@ impl Trends {
         let mut view = OutcomesView::new(series, &traffic, &dependencies, query_failures);
         if let Some(oldest_onset_age_s) = causes
             .iter()
-            .map(|it| it.lead.age_s + it.lead.uncertainty_s)
+            .map(|cause| cause.lead.age_s + cause.lead.uncertainty_s)
             .max()
         {
             let filter = Filter {
@@ -187,13 +188,13 @@ fn merge_histories(counts: &[History], durations: &[History]) -> Traffic {
         .iter()
         .zip(durations)
         .map(|(counts, durations)| (covered_s(counts), covered_s(durations)));
-    let durations_s = covered_spans
+    let durations_covered_s = covered_spans
         .filter(|(counts_s, durations_s)| durations_s < counts_s)
         .map(|(_, durations_s)| durations_s)
         .min();
     Traffic {
         counts: MergedHistory::from_histories(counts),
         durations: MergedHistory::from_histories(durations),
-        durations_covered_s: durations_s.unwrap_or(u64::MAX),
+        durations_covered_s: durations_covered_s.unwrap_or(u64::MAX),
     }
 }

@@ -1,6 +1,8 @@
-//! The outcomes (the results that clients got) of the whole cluster, as the API, the console and
-//! support bundles show them. A series counts the outcomes of one kind. A lasting change is a
-//! sustained shift in a series, such as a rise in failures.
+//! Presents the whole cluster's outcome statistics for the API, the console and support bundles.
+//!
+//! - An outcome is the result of a request or of background work.
+//! - A series counts the outcomes of one kind over time.
+//! - A lasting change is a sustained shift in a series, such as a rise in failures.
 
 use std::borrow::Borrow;
 
@@ -16,7 +18,7 @@ use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::cluster::queries::Unanswered;
 
-/// The period that [`SeriesView::mean_duration_ms`] covers.
+/// The period that [`SeriesView::mean_ms`] covers.
 const MEAN_DURATION_PERIOD_S: u64 = 300;
 const DAY_S: u64 = 86_400;
 
@@ -132,7 +134,7 @@ impl OutcomesView {
             _ if !unanswered.is_empty() => "What the machines that do not answer have counted.",
             _ if series
                 .iter()
-                .any(|it| it.series == Series::overflow() && it.last_hour > 0.0) =>
+                .any(|view| view.series == Series::overflow() && view.last_hour > 0.0) =>
             {
                 "What happens in the series that find no room in the table."
             }
@@ -149,7 +151,7 @@ impl OutcomesView {
                 error
                     .resources
                     .iter()
-                    .flat_map(|it| dependencies.dependents_of(it))
+                    .flat_map(|resource| dependencies.dependents_of(resource))
                     .cloned(),
             );
             error.resources.extend(dependents);
@@ -215,13 +217,14 @@ impl SeriesView {
     }
 
     fn from_points(series: &Series, points: &[Point], mean_ms: Option<f64>, now_ms: u64) -> Self {
-        let mean_over =
-            |span_s| (mean(points.iter().filter(|it| it.age_s < span_s)) * 100.0).round() / 100.0;
+        let mean_over = |span_s| {
+            (mean(points.iter().filter(|point| point.age_s < span_s)) * 100.0).round() / 100.0
+        };
         let last_active_age_s = points
             .iter()
-            .find(|it| it.value > 0.0)
+            .find(|point| point.value > 0.0)
             .or(points.last())
-            .map_or(0, |it| it.age_s);
+            .map_or(0, |point| point.age_s);
         Self {
             series: series.clone(),
             text: series.describe(),

@@ -1,7 +1,6 @@
-//! Mails digests of app-defined alarms. The hosted app defines these alarms, and its stateful
-//! objects raise them. A digest is a mail about the objects that have newly raised one alarm. The
-//! recipients in the setting `mail_alarms` get the objects' ids. Those in `mail_to` get only the
-//! number of objects.
+//! Mails digests of the alarms that the hosted app defines and its stateful objects raise. A digest
+//! is a mail about the objects that have newly raised one alarm. The recipients in the setting
+//! `mail_alarms` get the objects' ids. Those in `mail_to` get only the number of objects.
 //!
 //! [`Digests::scan`] is called periodically, and reads one page of objects per alarm. With more
 //! objects a full scan takes longer, but the cost of each call stays the same.

@@ -115,19 +115,19 @@ impl MailLedger {
     pub(super) fn try_count_digest(&mut self, alarm_subject: String, now_ms: u64) -> bool {
         // Each alarm has a token bucket, stored as the time at which it is full again. Each digest
         // postpones that time by one interval.
-        let refill_max_ms = now_ms + DIGEST_BURST * DIGEST_INTERVAL_MS;
+        let full_at_max_ms = now_ms + DIGEST_BURST * DIGEST_INTERVAL_MS;
         // Drop the token buckets that are full, and those whose refill time is so late that it must
         // come from a wrong clock.
         self.digest_refill_times
-            .retain(|_, refilled_at_ms| (now_ms..=refill_max_ms).contains(refilled_at_ms));
+            .retain(|_, full_at_ms| (now_ms..=full_at_max_ms).contains(full_at_ms));
 
-        let refilled_at_ms = self
+        let full_at_ms = self
             .digest_refill_times
             .entry(alarm_subject)
             .or_insert(now_ms);
-        let is_admitted = *refilled_at_ms + DIGEST_INTERVAL_MS <= refill_max_ms;
+        let is_admitted = *full_at_ms + DIGEST_INTERVAL_MS <= full_at_max_ms;
         if is_admitted {
-            *refilled_at_ms += DIGEST_INTERVAL_MS;
+            *full_at_ms += DIGEST_INTERVAL_MS;
         }
         is_admitted
     }

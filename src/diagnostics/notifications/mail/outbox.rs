@@ -100,7 +100,7 @@ impl PendingRetry {
         }
     }
 
-    fn is_waiting(&self) -> bool {
+    fn is_backing_off(&self) -> bool {
         self.retry_at > time::mono()
     }
 }
@@ -182,9 +182,9 @@ impl Outbox {
         self.queue(options, mail).await.map(drop)
     }
 
-    /// Sends the queued mails, except those whose retry delay is still running. If
-    /// `should_check_login` is set, also tests the login periodically while the queue is empty.
-    /// Returns the file and the reason for each mail that the relay has rejected permanently.
+    /// Sends the queued mails, except those whose retry is not due yet. If `should_check_login` is
+    /// set, also tests the login periodically while the queue is empty. Returns the file and the
+    /// reason for each mail that the relay has rejected permanently.
     pub(super) async fn send_queued(
         &self,
         options: &MailOptions,
@@ -220,7 +220,7 @@ impl Outbox {
             if delivery
                 .blocking_failure
                 .as_ref()
-                .is_some_and(PendingRetry::is_waiting)
+                .is_some_and(PendingRetry::is_backing_off)
             {
                 return rejected_mails;
             }
@@ -244,7 +244,7 @@ impl Outbox {
                     .lock()
                     .deferred_mails
                     .get(&path)
-                    .is_some_and(PendingRetry::is_waiting)
+                    .is_some_and(PendingRetry::is_backing_off)
             {
                 continue;
             }
@@ -313,12 +313,18 @@ impl Outbox {
         options: &MailOptions,
         machine_name: &str,
     ) -> Result<String, SendError> {
-        let alarm_recipients = options
+        let app_alarm_recipients = options
             .recipients_of(None)
             .into_iter()
             .filter(|to| !options.to.contains(to));
-        let options =
-            &options.addressed_to(options.to.iter().cloned().chain(alarm_recipients).collect());
+        let options = &options.addressed_to(
+            options
+                .to
+                .iter()
+                .cloned()
+                .chain(app_alarm_recipients)
+                .collect(),
+        );
         if options.to.is_empty() {
             return Err(SendError::NoRecipients);
         }

@@ -53,6 +53,7 @@ pub(super) fn list_queued_mails(
     paths
 }
 
+/// Returns when the mail was queued, which is stored as its file's modification time.
 fn queued_at_ms(path: &Path) -> Option<u64> {
     fs::metadata(path)
         .ok()?

@@ -17,7 +17,9 @@ use ringfort_proto::privacy::mark_private;
 
 use ringfort_net::resolve;
 use ringfort_net::roots::{self, RootsError};
-use ringfort_runtime::settings::mail::{MailOptions, SmtpSecurity, check_login, parse_relay_url};
+use ringfort_runtime::settings::mail::{
+    MailOptions, SmtpSecurity, check_login_uses_tls, parse_relay_url,
+};
 use ringfort_runtime::worker;
 
 /// The timeout for each reply before the message body is sent. It is short, because a stalled relay
@@ -82,7 +84,7 @@ impl Relay {
             .ok_or_else(|| FailureKind::Unreachable.with_reason("`mail_server` is no address"))?;
         // Refuse to send the password without TLS. Cluster-wide settings were already checked when
         // they were stored, but settings from a configuration file were not.
-        check_login(&options.relay_url, &options.user)
+        check_login_uses_tls(&options.relay_url, &options.user)
             .map_err(|why| FailureKind::Login.with_reason(why))?;
 
         let addresses = resolve::resolve(&host, port)
@@ -244,7 +246,7 @@ impl Relay {
             recipients
                 .iter()
                 .chain([&sender])
-                .any(|it| !it.to_string().is_ascii())
+                .any(|address| !address.to_string().is_ascii())
                 .then_some(MailParameter::SmtpUtfEight),
             is_eight_bit.then_some(MailParameter::Body(MailBodyParameter::EightBitMime)),
         ];
@@ -325,10 +327,11 @@ impl Connector<'_> {
         };
 
         if authorities.is_some() && is_certificate_error(&error) {
-            // Validation fails if the setting `mail_ca` holds the relay's own certificate instead
-            // of a CA certificate. To support that, reconnect without validation and require a
-            // certificate that is in `mail_ca`. This is safe: the handshake still proves that the
-            // relay has the private key, and no password or mail is sent before the comparison.
+            // Support certificate pinning: the setting `mail_ca` (`authorities`) may hold the
+            // relay's own certificate instead of a CA certificate, which makes validation fail. So
+            // reconnect without validation, and require a certificate that is in `mail_ca`. This is
+            // safe: the handshake still proves that the relay has the private key, and no password
+            // or mail is sent before the comparison.
             let non_validating_tls = tls
                 .dangerous_accept_invalid_certs(true)
                 .dangerous_accept_invalid_hostnames(true)

@@ -18,7 +18,7 @@ impl Mailer {
                 "`hub_url` is a mail address, but `mail_server` is not set".to_owned(),
             )
         };
-        let options = settings
+        let mail_options = settings
             .mail
             .as_ref()
             .ok_or_else(no_relay_error)?
@@ -43,22 +43,24 @@ impl Mailer {
             .singlepart(build_attachment(&file_name, bytes)?);
 
         let subject = format!("Ringfort: summary of cluster {cluster_id}");
-        let mail = options.compose(&subject, parts).map_err(SendError::from)?;
-        Ok(self.outbox.send_unqueued(&options, to, mail).await?)
+        let mail = mail_options
+            .compose(&subject, parts)
+            .map_err(SendError::from)?;
+        Ok(self.outbox.send_unqueued(&mail_options, to, mail).await?)
     }
 
     /// Queues a mail to the recipients in the setting `mail_to`, if there are any.
     pub async fn mail_notice(&self, subject: &str, text: String) -> Result<(), NodeError> {
         let settings = self.configuration.current();
-        let Some(options) = settings
+        let Some(mail_options) = settings
             .mail
             .as_ref()
-            .filter(|options| !options.to.is_empty())
+            .filter(|mail_options| !mail_options.to.is_empty())
         else {
             return Ok(());
         };
 
-        self.outbox.queue_text(options, subject, text).await?;
+        self.outbox.queue_text(mail_options, subject, text).await?;
         self.outbox.mail_ready.notify_one();
         Ok(())
     }

@@ -34,10 +34,11 @@ const HOLD_DURATION: Duration = Duration::from_millis(12_500);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time to wait after the close timeout, to measure how late a slow server closes.
 const LATE_CLOSE_WAIT: Duration = Duration::from_secs(5);
+/// A late close extends the hold duration only if the connection was open for less than this.
 const HOLD_DURATION_MAX: Duration = Duration::from_secs(60);
 /// We stop writing new messages this long before we close a connection, so that a slow server can
 /// finish reading in time.
-const CATCH_UP_DURATION: Duration = Duration::from_millis(2500);
+const SERVER_READ_MARGIN: Duration = Duration::from_millis(2500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 // Syslog facilities (already multiplied by 8) and severities. A priority is the sum of one of each.
@@ -152,7 +153,7 @@ impl<'c> Connection<'c> {
     }
 
     pub(super) fn accepts_messages(&self) -> bool {
-        self.opened_at.elapsed() + CATCH_UP_DURATION < self.timing.hold_duration
+        self.opened_at.elapsed() + SERVER_READ_MARGIN < self.timing.hold_duration
     }
 
     pub(super) async fn write(&mut self, messages: &[String]) -> io::Result<()> {
@@ -240,7 +241,7 @@ impl<'c> Connection<'c> {
         // distinguish them, hold the next connection open for longer than this one. A slow server
         // will then confirm, but a load balancer will close during the hold.
         if self.opened_at.elapsed() < HOLD_DURATION_MAX {
-            self.timing.hold_duration = self.opened_at.elapsed() + CATCH_UP_DURATION;
+            self.timing.hold_duration = self.opened_at.elapsed() + SERVER_READ_MARGIN;
             self.timing.close_timeout = close_started_at.elapsed() + CLOSE_TIMEOUT;
         }
         Err(io::Error::other(

@@ -14,7 +14,8 @@ const CHECKSUM_CONTEXT: &[u8] = b"removed devices";
 
 pub(super) struct Removals {
     path: PathBuf,
-    /// The fleet key and device id of each removal, oldest first.
+    /// One `(fleet key, device id)` per removal, oldest first. A fleet key identifies a fleet (a
+    /// group of devices) in the last-seen table.
     devices: Vec<(String, String)>,
     is_file_damaged: bool,
 }

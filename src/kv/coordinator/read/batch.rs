@@ -2,8 +2,8 @@
 //! request to each owner (replica). A *digest* is the causal context of the owner's copy, without
 //! the value.
 //!
-//! Each read has its own quorum state machine. A read never shares a request that was already sent,
-//! because the response could show the owner's state from before the read began.
+//! Each read has its own quorum state machine. A new read never joins a request that is already in
+//! flight, because the response could show the owner's state from before the read began.
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -47,7 +47,8 @@ struct DigestMessage {
     read_indexes: SmallVec<usize, 8>,
 }
 
-/// Adds a read to the open batch, and spawns the batch's task if the read opened the batch.
+/// Adds a read to the batch that is waiting to start. If there is none, creates one and spawns its
+/// task.
 pub(super) fn add_to_batch(kv: &Keys, read: Box<CoordinatedRead>) {
     let Some(new_batch) = kv.0.read_batcher.push(Some(read)) else {
         return;

@@ -140,7 +140,9 @@ async fn a_forgotten_node_is_disconnected_and_refused() {
             && node2.event_count(TransportEvent::RefusedByPeer) > 0
     })
     .await;
-    node2.wait_for_error(0, "not known as a member").await;
+    node2
+        .wait_for_gossip_failure(0, "not known as a member")
+        .await;
     node1.add_peer(&node2);
     node1.wait_for_all_lanes_up(&node2).await;
     node2.wait_for_all_lanes_up(&node1).await;

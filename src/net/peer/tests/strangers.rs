@@ -293,7 +293,7 @@ async fn a_dialler_rejects_the_wrong_node_and_a_non_peer_certificate() {
             .peers
             .add_member(NodeId(5), vec![server_node.address()])
     );
-    node2.wait_for_error(2, "certificate").await;
+    node2.wait_for_gossip_failure(2, "certificate").await;
     node2.peers.forget(NodeId(4));
     node2.peers.forget(NodeId(5));
     assert_counted_and_healthy(&node1, &node2, TransportEvent::BadCertificate, 0).await;
@@ -566,7 +566,7 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
     // A node that is refused for its versions shows the refusal's text in its link status.
     let newer_node = start_node(3, 7, 8);
     newer_node.add_peer(&node1);
-    newer_node.wait_for_error(0, "4 to 5").await;
+    newer_node.wait_for_gossip_failure(0, "4 to 5").await;
 }
 
 #[tokio::test]
@@ -640,7 +640,7 @@ async fn an_unknown_node_with_a_valid_certificate_is_refused() {
 #[tokio::test]
 async fn a_node_missing_from_the_member_list_may_use_only_the_control_lane() {
     let (node1, node2, authority, _) = connected_pair_with_third_identity().await;
-    // The test inbox allows the control lane for node ids of 100 and above.
+    // A `TestNode` lets an unlisted node use the control lane if that node's id is at least 100.
     let identity = Some(&authority.issue_identity(100));
     let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Control), FrameKind::Request);
     let responses = decode_frames(&send_raw(&node1, identity, &opening_bytes).await);

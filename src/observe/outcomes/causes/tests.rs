@@ -35,7 +35,8 @@ fn dependencies() -> Dependencies {
 
 const OK: &str = "ok";
 
-/// `result` is the name of a result, and optionally a detail after a space.
+/// Builds a time series that counts the `activity` events with one result. `result` is the result's
+/// name, optionally followed by a space and a detail, as in `status 503`.
 fn series(activity: &str, object: (SeriesKind, &str), token: &str, result: &str) -> Series {
     let (result, detail) = result.split_once(' ').unwrap_or((result, ""));
     Series {
@@ -138,6 +139,7 @@ fn traffic(step_count: u64, samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>) -
     }
 }
 
+/// The text of each group's lead: the symptom that is closest to the cause.
 fn lead_texts(groups: &[SymptomGroup]) -> Vec<&str> {
     groups
         .iter()
@@ -418,7 +420,7 @@ fn a_brief_rare_or_ended_failure_is_not_reported() {
 }
 
 #[test]
-fn a_rare_failure_ends_after_a_few_successes() {
+fn an_intermittent_failure_ends_after_a_few_successes() {
     let call = |result| vec![vec![(server_call("erp", result), 1, 5)]];
     let groups_after = |step_count| {
         simulated_groups(step_count, |step| {
@@ -475,7 +477,7 @@ fn stopped_workers_are_the_cause_of_their_backlog() {
 }
 
 #[test]
-fn occasional_typos_are_not_reported_as_a_lasting_failure() {
+fn occasional_mistyped_paths_are_not_reported_as_a_lasting_failure() {
     let typo_sample = |step| {
         (
             series("requests", (SeriesKind::None, ""), "admin", "no_such_path"),

@@ -34,7 +34,7 @@ pub enum AuditAction {
     Change,
     // Sets a new TTL for a bucket's values.
     ChangeTtl,
-    // Changes a user or a fleet (a group of devices).
+    // Changes a user's scopes, removes a user from a group, or restricts a fleet of devices.
     ChangeRights,
     Remove,
     Pause,

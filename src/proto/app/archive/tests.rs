@@ -118,7 +118,8 @@ impl CounterObject {
         turn.take_response().unwrap()
     }
 
-    fn add(&mut self, once_key: u64) -> u64 {
+    /// Runs one method call with this idempotency key, and returns the count in its response.
+    fn call(&mut self, once_key: u64) -> u64 {
         parse_count(&self.run(start_call(once_key, "1")).unwrap())
     }
 
@@ -135,7 +136,7 @@ impl CounterObject {
             now_ms: 1 << 40,
             ..Self::default()
         };
-        assert!((1..=call_count).all(|once_key| counter.add(once_key) == once_key));
+        assert!((1..=call_count).all(|once_key| counter.call(once_key) == once_key));
         counter
     }
 }
@@ -144,39 +145,39 @@ impl CounterObject {
 fn a_busy_object_deduplicates_700_keys_and_writes_few_bytes_per_call() {
     let mut counter = CounterObject::after_calls(2000);
     let bytes_before = counter.written_bytes();
-    assert!((2001..=2200).all(|once_key| counter.add(once_key) == once_key));
+    assert!((2001..=2200).all(|once_key| counter.call(once_key) == once_key));
     let bytes_per_call = (counter.written_bytes() - bytes_before) / 200;
     assert!(bytes_per_call < 2000, "{bytes_per_call}");
 
-    assert!((1501..=2200).all(|once_key| counter.add(once_key) == once_key));
+    assert!((1501..=2200).all(|once_key| counter.call(once_key) == once_key));
     assert_eq!(
         counter.run(start_call(1501, "2")).unwrap_err(),
         Refusal::OnceKeyReused
     );
-    assert_eq!(counter.add(1), 2201);
+    assert_eq!(counter.call(1), 2201);
 }
 
 #[test]
 fn an_archive_is_deleted_when_its_keys_have_expired() {
     let mut counter = CounterObject::after_calls(100);
     for once_key in 101..=116 {
-        assert_eq!(counter.add(100), 100, "one of the last sixteen");
+        assert_eq!(counter.call(100), 100, "one of the last sixteen");
         counter.now_ms += DAY_MS;
-        counter.add(once_key);
+        counter.call(once_key);
     }
     assert!(counter.archive.value.is_none());
     assert!(counter.row().archive.is_none());
-    assert_eq!((counter.add(101), counter.add(100)), (101, 117));
+    assert_eq!((counter.call(101), counter.call(100)), (101, 117));
 }
 
 #[test]
 fn a_removed_object_leaves_no_archive() {
     let mut counter = CounterObject::after_calls(39);
     counter.removes_itself_on_call = true;
-    counter.add(40);
+    counter.call(40);
     assert!(counter.row().completed_calls.is_empty());
     assert_eq!(counter.row().due_at_ms, Some(counter.now_ms + DAY_MS));
-    assert_eq!(counter.add(30), 30);
+    assert_eq!(counter.call(30), 30);
 
     counter.now_ms += DAY_MS;
     counter
@@ -190,14 +191,14 @@ fn a_removed_object_leaves_no_archive() {
 fn a_new_row_does_not_inherit_the_archive_of_a_deleted_one() {
     let mut counter = CounterObject::after_calls(100);
     counter.row.value = None;
-    assert!((1..=100).all(|count| counter.add(101 - count) == count));
+    assert!((1..=100).all(|count| counter.call(101 - count) == count));
 }
 
 #[test]
 fn a_row_drops_its_reference_to_a_missing_archive() {
     let mut counter = CounterObject::after_calls(100);
     counter.archive.value = None;
-    assert_eq!(counter.add(101), 101);
+    assert_eq!(counter.call(101), 101);
     assert!(counter.row().archive.is_none());
 }
 
@@ -255,11 +256,11 @@ fn concurrent_turns_that_stop_at_any_step_count_each_key_once() {
         assert!(
             counts_by_key
                 .iter()
-                .all(|(once_key, count)| counter.add(*once_key) == *count),
+                .all(|(once_key, count)| counter.call(*once_key) == *count),
             "seed {seed}"
         );
         for once_key in 0..=newest_key {
-            counter.add(once_key);
+            counter.call(once_key);
         }
         assert_eq!(
             counter.row().state.as_ref().map(parse_count),

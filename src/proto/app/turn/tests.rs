@@ -9,11 +9,11 @@ use crate::app::row::REPEATED_FAILURE_ALARM;
 use crate::kv::object::Action;
 use crate::queue::id::{JobId, RunningJob, Tag};
 
-fn call_trigger(once_key: Option<u64>) -> Trigger {
+fn call_trigger(idempotency_key: Option<u64>) -> Trigger {
     Trigger::Call {
         method: "m".into(),
         argument: None,
-        once: once_key.map(|key| key.to_string()),
+        once: idempotency_key.map(|key| key.to_string()),
     }
 }
 
@@ -85,16 +85,16 @@ fn a_value_that_is_not_a_row_or_has_a_newer_schema_is_never_overwritten() {
 #[test]
 fn a_removed_object_retains_its_recent_calls_and_at_least_sixteen_for_up_to_a_day() {
     let mut stored_row = None;
-    let mut runs_method = |once_key, now_ms| {
+    let mut runs_method = |idempotency_key, now_ms| {
         run_turn(
             &mut stored_row,
-            call_trigger(Some(once_key)),
+            call_trigger(Some(idempotency_key)),
             Ok(ObjectChange::default()),
             now_ms,
         )
         .0
     };
-    assert!((0..100).all(|once_key| runs_method(once_key, 0)));
+    assert!((0..100).all(|idempotency_key| runs_method(idempotency_key, 0)));
     assert!(!runs_method(0, 0));
     assert!((1..=5).all(|step| runs_method(99 + step, step * 120_000)));
     assert!(!runs_method(89, 600_000));
@@ -170,17 +170,17 @@ fn recent_calls_do_not_expire_during_a_long_outage() {
         state: serde_json::from_str("1").ok(),
         ..ObjectChange::default()
     };
-    let mut runs_method = |once_key, now_ms| {
+    let mut runs_method = |idempotency_key, now_ms| {
         run_turn(
             &mut stored_row,
-            call_trigger(Some(once_key)),
+            call_trigger(Some(idempotency_key)),
             Ok(change()),
             now_ms,
         )
         .0
     };
     assert!(runs_method(0, 0));
-    assert!((1..50).all(|once_key| runs_method(once_key, 1 << 40)));
+    assert!((1..50).all(|idempotency_key| runs_method(idempotency_key, 1 << 40)));
     assert!(!runs_method(0, 1 << 40));
 }
 

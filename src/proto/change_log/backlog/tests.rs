@@ -9,8 +9,8 @@ const LOG: BucketId = BucketId(9);
 const SINK: SinkId = SinkId(1);
 const RETENTION_MS: u64 = 1000;
 
-/// Configures one log with one sink. The node is the sender for partition 0 from `send_from_ms` on.
-/// With `None`, the node is not the sender.
+/// Configures one log with one sink. From `send_from_ms` on, this node is partition 0's *sender*:
+/// the node that delivers the partition's entries. With `None`, it is not the sender.
 fn configure_log(backlog: &mut Backlog, send_from_ms: Option<u64>) {
     let log = LogDefinition {
         source_bucket: "b".to_owned(),

@@ -10,8 +10,8 @@
 //! The pause lets writes in flight arrive. The quiet period is the time without writes after which
 //! a Merkle root is considered stable.
 //!
-//! The estimate is usually too long, because it assumes that each step handles the whole partition.
-//! It is too short if a comparison fails, because the repair then restarts in the next round.
+//! The estimate is usually too high, because it assumes that each step handles the whole partition.
+//! It is too low if a comparison fails, because the repair then restarts in the next round.
 
 use crate::cluster::exchange::RECHECK_DELAY_MS;
 use ringfort_base::limits::{
@@ -46,10 +46,10 @@ impl RepairBacklog {
         };
 
         // The end of a repair is noticed only when roots are exchanged, so round up to that time.
-        let after_next_round_ms = remaining_ms.saturating_sub(until_next_round_ms);
+        let remaining_after_round_ms = remaining_ms.saturating_sub(until_next_round_ms);
         let round_interval_ms = millis(ROOT_COMPARISON_INTERVAL);
         until_next_round_ms.saturating_add(
-            after_next_round_ms
+            remaining_after_round_ms
                 .div_ceil(round_interval_ms)
                 .saturating_mul(round_interval_ms),
         )

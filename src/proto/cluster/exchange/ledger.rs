@@ -78,6 +78,8 @@ impl ComparisonLedger {
         }
         state.last_differed_ms = now_ms;
 
+        // A root is settled if its partition has had no recent writes. Writes in flight then cannot
+        // explain the difference.
         let are_both_settled = local_root.is_settled && remote_root.is_settled;
         if are_both_settled {
             state.differs_since_ms.get_or_insert(now_ms);

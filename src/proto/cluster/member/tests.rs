@@ -251,6 +251,7 @@ impl World {
             .collect()
     }
 
+    /// Whether all running nodes see each other as up.
     fn all_up(&self) -> bool {
         self.statuses().iter().all(|(_, view)| {
             view.iter()
@@ -521,7 +522,7 @@ fn a_graceful_shutdown_is_distinguished_from_a_failure() {
     world.kill(NodeId(3));
     world.run_until(10_000, |world| world.all_see(3, Status::Suspect));
     world.run_until(10_000, |world| world.all_see(3, Status::Down));
-    assert_eq!(reason(&world), StatusReason::NoAnswer);
+    assert_eq!(reason(&world), StatusReason::SuspicionTimedOut);
     assert!(reason(&world).describe().contains("gave no answer"));
 }
 

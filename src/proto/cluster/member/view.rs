@@ -37,7 +37,7 @@ pub enum StatusReason {
     /// The peer did not answer one probe, sent by this node or by another.
     MissedProbe,
     /// The peer was suspected and did not refute the suspicion in time.
-    NoAnswer,
+    SuspicionTimedOut,
     /// No message from the peer has ever reached this node.
     NoContact,
     RestartAnnounced,
@@ -112,7 +112,7 @@ impl StatusReason {
         match self {
             Self::Responsive => "answers",
             Self::MissedProbe => "did not answer one probe, neither directly nor through others",
-            Self::NoAnswer => "gave no answer",
+            Self::SuspicionTimedOut => "gave no answer",
             Self::NoContact => "has had no contact with this node since its start",
             Self::RestartAnnounced => "announced a restart",
             Self::RestartTimedOut => "announced a restart and has not come back",
@@ -263,7 +263,7 @@ impl ViewInputs<'_> {
             }
             (None, Some(State::Alive)) => (Status::Up, StatusReason::Responsive),
             (None, Some(State::Suspect)) => (Status::Suspect, StatusReason::MissedProbe),
-            (None, Some(State::Down)) => (Status::Down, StatusReason::NoAnswer),
+            (None, Some(State::Down)) => (Status::Down, StatusReason::SuspicionTimedOut),
             (None, None) => (Status::Down, StatusReason::NoContact),
         }
     }
@@ -324,7 +324,7 @@ mod tests {
         let failed = derive_state(5, State::Down, &previous);
         assert_eq!(
             (failed.status, failed.reason, failed.status_since_ms),
-            (Status::Down, StatusReason::NoAnswer, 50)
+            (Status::Down, StatusReason::SuspicionTimedOut, 50)
         );
     }
 

@@ -16,12 +16,14 @@ use ringfort_base::id::{BucketId, PartitionId};
 /// Expiry times are rounded up to slots of this length, so that purges are batched. Also, extending
 /// an expiry within its slot needs no new row.
 const SLOT_SECONDS: u64 = 600;
-/// The pause between two sweeps is half the time for which the section has been busy, within these
-/// bounds. `PAUSE_MS_PER_UNPURGED_ROW` can raise the maximum.
+/// The minimum pause between two sweeps. The pause is half the time for which the section has been
+/// busy, clamped between this minimum and the maximum pause.
 const PAUSE_MS_MIN: u64 = 10_000;
+/// The maximum pause between two sweeps, unless `PAUSE_MS_PER_UNPURGED_ROW` raises it.
 const PAUSE_MS_MAX: u64 = 600_000;
-/// The maximum pause is raised to this time multiplied by the number of rows that could not be
-/// purged. Every sweep rereads those rows, and that pause limits the rereads to about 10 a second.
+/// This time is multiplied by the number of rows that could not be purged. If the product exceeds
+/// `PAUSE_MS_MAX`, it becomes the maximum pause. Every sweep rereads those rows, and that pause
+/// limits the rereads to about 10 a second.
 const PAUSE_MS_PER_UNPURGED_ROW: u64 = 100;
 /// `PAUSE_MS_PER_UNPURGED_ROW` never raises the maximum pause above this limit.
 const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;

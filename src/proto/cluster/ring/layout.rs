@@ -46,7 +46,8 @@ pub struct Layout {
     pub planned_version: u64,
     /// The nodes that may own partitions, according to the last committed plan.
     pub candidates: BTreeMap<NodeId, Candidate>,
-    /// The zones of nodes that are no longer candidates but are still in a list.
+    /// The zone of each leaving node: one that is no longer a candidate, but is still in a
+    /// partition's list of owners.
     pub leaving_zones: BTreeMap<NodeId, String>,
     /// The highest layout version that each node has *adopted*, that is, stored durably. A node
     /// refuses a request whose [`Assignment::epoch`] is older than the one in its adopted layout.
@@ -267,7 +268,7 @@ impl Assignment {
         self.read_list().quorum_rule(replication).covering_size
     }
 
-    /// Returns how many owners must hold a version for every read quorum to include it: N-R+1. The
+    /// Returns how many owners must hold a version of a key so that every read sees it: N-R+1. The
     /// result is capped at W, because an acked write may be on only W owners.
     pub fn stable_owner_count(&self, replication: BucketReplication) -> usize {
         let rule = self.read_list().quorum_rule(replication);

@@ -75,34 +75,38 @@ impl Plan {
         &self,
         layout: &Layout,
         live_nodes: &BTreeSet<NodeId>,
-        replications: &[BucketReplication],
+        replication_settings: &[BucketReplication],
     ) -> Preview {
-        let final_layout = self.layout_at_end(layout);
+        let final_layout = self.layout_after_moves(layout);
         Preview {
             partition_counts: partition_counts(layout, &final_layout),
-            moves: moves(layout, &final_layout, replications),
-            tolerance_before: fault_tolerance(layout, live_nodes, replications),
+            moves: moves(layout, &final_layout, replication_settings),
+            tolerance_before: fault_tolerance(layout, live_nodes, replication_settings),
             tolerance_during: fault_tolerance(
-                &self.layout_at_start(layout, replications),
+                &self.layout_after_commit(layout, replication_settings),
                 live_nodes,
-                replications,
+                replication_settings,
             ),
-            tolerance_after: fault_tolerance(&final_layout, live_nodes, replications),
+            tolerance_after: fault_tolerance(&final_layout, live_nodes, replication_settings),
         }
     }
 
     /// Returns the layout right after the plan is committed. Returns the unchanged layout if the
     /// commit would be refused.
-    fn layout_at_start(&self, layout: &Layout, replications: &[BucketReplication]) -> Layout {
+    fn layout_after_commit(
+        &self,
+        layout: &Layout,
+        replication_settings: &[BucketReplication],
+    ) -> Layout {
         let mut committed_layout = layout.clone();
-        match committed_layout.commit_plan(self.clone(), replications) {
+        match committed_layout.commit_plan(self.clone(), replication_settings) {
             Ok(()) => committed_layout,
             Err(_refused) => layout.clone(),
         }
     }
 
-    /// The layout once the plan is done.
-    fn layout_at_end(&self, layout: &Layout) -> Layout {
+    /// Returns the layout after the plan is committed and all its data has moved.
+    fn layout_after_moves(&self, layout: &Layout) -> Layout {
         let version = layout.version + 1;
         let mut assignments = PerPartition::from_fn(|| Assignment {
             epoch: version,
@@ -130,7 +134,7 @@ impl Plan {
 }
 
 impl Layout {
-    /// The layout once all transitions have ended.
+    /// Returns the layout after all ongoing changes of partition owners (transitions) have ended.
     pub fn after_transitions(&self) -> Self {
         let lists = self
             .assignments()
@@ -141,7 +145,7 @@ impl Layout {
             candidates: self.candidates.clone(),
             lists,
         }
-        .layout_at_end(self)
+        .layout_after_moves(self)
     }
 }
 
@@ -180,9 +184,9 @@ fn partition_counts(before: &Layout, after: &Layout) -> BTreeMap<NodeId, Partiti
 fn moves(
     before: &Layout,
     after: &Layout,
-    replications: &[BucketReplication],
+    replication_settings: &[BucketReplication],
 ) -> Vec<(PartitionId, NodeId)> {
-    let replications = distinct_or_default(replications);
+    let replication_settings = distinct_or_default(replication_settings);
     let mut moves = Vec::new();
     for (partition, before, after) in lists_before_and_after(before, after) {
         let added_owners = |&replication: &BucketReplication| {
@@ -194,7 +198,7 @@ fn moves(
                 .copied()
                 .filter(|node| !old_owners.contains(node))
         };
-        let new_owners: BTreeSet<_> = replications.iter().flat_map(added_owners).collect();
+        let new_owners: BTreeSet<_> = replication_settings.iter().flat_map(added_owners).collect();
         moves.extend(new_owners.into_iter().map(|node| (partition, node)));
     }
     moves

@@ -3,8 +3,10 @@
 //! node is *synced*: it holds all acknowledged (acked) writes.
 //!
 //! A partition has a current list of owners. During a change of ownership (a transition), it also
-//! has a next list. Each change starts a new epoch, which a node *adopts* by storing it durably. N
-//! is a bucket's replica count, and W is its write quorum size.
+//! has a next list. Each change starts a new epoch, which a node *adopts* by storing it durably.
+//!
+//! N is a bucket's replica count, and W is its write quorum size. A `replication` holds these
+//! settings for one bucket.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +17,9 @@ use ringfort_base::id::NodeId;
 
 /// What a node must merge to become synced in one list of a partition.
 ///
-/// A merge counts only if its source was in `requirements` at the time of the merge, because any
-/// other source might not have been synced yet. All merges stop counting when `target_list_id` or
-/// `source_list_id` changes.
+/// A merged source counts towards the requirements only if they listed it at the time of the merge.
+/// An unlisted source might not have been synced yet. If `target_list_id` or `source_list_id`
+/// changes, no earlier merge counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeSources {
     /// The id of the list in which the node will become synced. A list's id is its

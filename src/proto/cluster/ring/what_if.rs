@@ -9,6 +9,7 @@ use crate::cluster::ring::plan::Plan;
 use crate::cluster::ring::survives::FaultTolerance;
 use ringfort_base::id::NodeId;
 
+/// A hypothetical change to the cluster's nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RingChange {
     /// Adds a new node with this zone and weight.
@@ -19,6 +20,7 @@ pub enum RingChange {
     Weigh(NodeId, u32),
 }
 
+/// The predicted effect of a `RingChange`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeOutcome {
     /// The number of nodes that own partitions, before and after the change.

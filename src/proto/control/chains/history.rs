@@ -13,24 +13,27 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_base::time::millis;
 
-/// A longer pause between two increments starts a new segment.
+/// A `Segment` of a chain ends when the chain makes no progress for longer than this.
 const SEGMENT_PAUSE_MAX: Duration = Duration::from_secs(150);
-/// Beyond this limit the oldest segment is dropped, so the hole after it is no longer reported.
+/// The maximum number of stored segments. When the oldest segment is dropped, a hole that followed
+/// it is no longer reported.
 const SEGMENTS_MAX: usize = 512;
 const DAMAGED_CHAINS_MAX: usize = 16;
-/// An increment that is this late still leaves no hole between two segments.
+/// How far the pause between two segments may exceed the regular interval between increments before
+/// it counts as a hole.
 const INCREMENT_DELAY_MAX: Duration = Duration::from_secs(15);
 /// If the clock is more than this long before a time that a chain has saved, it has been set back.
 pub(super) const CLOCK_SETBACK_MIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChainHistory {
-    /// The oldest first.
+    /// The segments of all chains, in the order in which they were recorded.
     segments: VecDeque<Segment>,
-    /// One entry for each damaged chain, the most recently found last.
+    /// One entry for each damaged chain, in the order in which the damage was found.
     pub damage: VecDeque<Damage>,
-    /// How often the clock has been set back. A chain of a later epoch has newer content than a
-    /// chain of an earlier epoch, whatever the times of their files.
+    /// The current *clock epoch*: the number of times that the clock has been set back. A chain of
+    /// a later epoch has newer data than a chain of an earlier epoch, regardless of their
+    /// timestamps.
     pub clock_epoch: u32,
 }
 
@@ -40,7 +43,7 @@ struct Segment {
     base_name: String,
     from_ms: u64,
     until_ms: u64,
-    /// The time of the chain's newest file at `until_ms`.
+    /// The snapshot time of the last file that the chain had written by `until_ms`.
     newest_file_ms: u64,
     clock_epoch: u32,
 }
@@ -52,24 +55,24 @@ pub struct Damage {
     /// The latest time to which the chain can still be restored.
     pub intact_until_ms: u64,
     pub found_at_ms: u64,
-    /// Names the file, for the alarm.
+    /// The text for the alarm, which names the damaged or missing file.
     pub description: String,
 }
 
 impl ChainHistory {
-    /// Starts a new clock epoch if the chain that begins at `at_ms` shows that the clock was set
-    /// back.
+    /// Records that a new chain begins at `at_ms`. Starts a new clock epoch if a segment of the
+    /// current epoch ends well after `at_ms`, which means that the clock has been set back.
     pub(super) fn record_chain_start(&mut self, at_ms: u64) {
-        let is_dated_ahead = |segment: &Segment| {
+        let ends_in_the_future = |segment: &Segment| {
             segment.clock_epoch == self.clock_epoch
                 && segment.until_ms > at_ms + millis(CLOCK_SETBACK_MIN)
         };
-        if self.segments.iter().any(is_dated_ahead) {
+        if self.segments.iter().any(ends_in_the_future) {
             self.clock_epoch += 1;
         }
     }
 
-    /// Records that the chain of this base has every change up to `at_ms`.
+    /// Records that the chain based on `base_name` contains every change up to `at_ms`.
     pub(super) fn record_progress(&mut self, base_name: &str, at_ms: u64, newest_file_ms: u64) {
         if let Some(segment) = self.segments.back_mut()
             && segment.base_name == base_name
@@ -105,46 +108,70 @@ impl ChainHistory {
     }
 
     pub fn damage_of(&self, base_name: &str) -> Option<&Damage> {
-        self.damage.iter().find(|it| it.base_name == base_name)
+        self.damage
+            .iter()
+            .find(|damage| damage.base_name == base_name)
     }
 
-    /// The names of the bases that have had a chain. Some may have been pruned since.
+    /// The base names of all recorded chains. Some of these bases may have been deleted since.
     pub fn base_names(&self) -> BTreeSet<&str> {
-        self.segments.iter().map(|it| &*it.base_name).collect()
+        self.segments
+            .iter()
+            .map(|segment| &*segment.base_name)
+            .collect()
     }
 
-    /// The time of a file that the chain of this base must have: the newest known one that is not
-    /// after `at_ms`. A listing cannot show that a chain's last files are missing.
+    /// Returns the snapshot time of the chain's newest recorded file at or before `at_ms`. Callers
+    /// use it to detect that a chain's last files are missing, which a directory listing cannot
+    /// show.
     pub fn newest_file_until(&self, base_name: &str, at_ms: u64) -> Option<u64> {
-        let segments = self.segments.iter().filter(|it| it.base_name == base_name);
+        let segments = self
+            .segments
+            .iter()
+            .filter(|segment| segment.base_name == base_name);
         segments
-            .map(|it| it.newest_file_ms)
+            .map(|segment| segment.newest_file_ms)
             .filter(|file_ms| *file_ms <= at_ms)
             .max()
     }
 
-    /// The clock epoch whose chains have saved the time `at_ms`, or else the last time before it.
+    /// Returns the clock epoch whose chains should be used for a restore to `at_ms`. If no segment
+    /// covers `at_ms`, returns the epoch of the last segment before it.
     pub fn epoch_at(&self, at_ms: u64) -> Option<u32> {
         let pause_max_ms = millis(SEGMENT_PAUSE_MAX);
-        let earlier_segments = self.segments.iter().filter(|it| it.from_ms <= at_ms);
+        let earlier_segments = self
+            .segments
+            .iter()
+            .filter(|segment| segment.from_ms <= at_ms);
         let epochs: BTreeSet<_> = earlier_segments
             .clone()
-            .filter(|it| at_ms <= it.until_ms + pause_max_ms || self.segments.back() == Some(*it))
-            .map(|it| it.clock_epoch)
+            .filter(|segment| {
+                at_ms <= segment.until_ms + pause_max_ms || self.segments.back() == Some(*segment)
+            })
+            .map(|segment| segment.clock_epoch)
             .collect();
-        let (Some(&oldest), Some(&newest)) = (epochs.first(), epochs.last()) else {
-            return Some(earlier_segments.max_by_key(|it| it.until_ms)?.clock_epoch);
+        let (Some(&oldest_epoch), Some(&newest_epoch)) = (epochs.first(), epochs.last()) else {
+            return Some(
+                earlier_segments
+                    .max_by_key(|segment| segment.until_ms)?
+                    .clock_epoch,
+            );
         };
 
-        // If several epochs have saved this time, the clock was wrong in all but one. A later pause in
-        // the newest epoch may be the forward jump of a clock that was behind. Its files would then
-        // hold later writes than their times claim.
-        let mut neighbours = self.segments.iter().zip(self.segments.iter().skip(1));
-        let may_have_been_behind = neighbours.any(|(before, after)| {
-            before.clock_epoch == newest
+        // If several epochs cover `at_ms`, the clock was wrong in all but one of them. Prefer the
+        // newest epoch, unless it pauses after `at_ms`. That pause may be a forward correction of a
+        // clock that was behind. The epoch's earlier files would then hold writes that are newer
+        // than their timestamps.
+        let mut adjacent_pairs = self.segments.iter().zip(self.segments.iter().skip(1));
+        let clock_may_have_lagged = adjacent_pairs.any(|(before, after)| {
+            before.clock_epoch == newest_epoch
                 && after.from_ms > at_ms.max(before.until_ms + pause_max_ms)
         });
-        Some(if may_have_been_behind { oldest } else { newest })
+        Some(if clock_may_have_lagged {
+            oldest_epoch
+        } else {
+            newest_epoch
+        })
     }
 
     /// Returns the holes in chronological order. A restore is possible to either bound of a hole,
@@ -158,7 +185,7 @@ impl ChainHistory {
         segments.sort_by_key(|segment| segment.from_ms);
 
         let mut holes = Vec::new();
-        let mut saved_until_ms = segments.first().map_or(0, |first| first.from_ms);
+        let mut covered_until_ms = segments.first().map_or(0, |first| first.from_ms);
         let mut has_lost_files = false;
 
         for segment in segments {
@@ -170,22 +197,23 @@ impl ChainHistory {
                 continue;
             }
 
-            let pause_ms = segment.from_ms.saturating_sub(saved_until_ms);
+            let pause_ms = segment.from_ms.saturating_sub(covered_until_ms);
             if pause_ms > pause_max_ms || (has_lost_files && pause_ms > 0) {
-                holes.push(saved_until_ms..segment.from_ms);
+                holes.push(covered_until_ms..segment.from_ms);
             }
-            saved_until_ms = saved_until_ms.max(segment.until_ms.min(intact_until_ms));
+            covered_until_ms = covered_until_ms.max(segment.until_ms.min(intact_until_ms));
             has_lost_files = intact_until_ms < segment.until_ms;
         }
 
         if has_lost_files {
-            holes.push(saved_until_ms..u64::MAX);
+            holes.push(covered_until_ms..u64::MAX);
         }
         holes
     }
 }
 
-/// The parts of a period that lie outside `holes`, each with its first and last time.
+/// Returns the parts of the period from `from_ms` to `until_ms` that lie outside `holes`. Each part
+/// is a pair of inclusive bounds.
 pub fn periods_outside_holes(
     holes: &[Range<u64>],
     (mut from_ms, until_ms): (u64, u64),
@@ -212,7 +240,8 @@ mod tests {
 
     const MINUTE_MS: u64 = 60_000;
 
-    /// Each chain saves an increment in each minute of its range.
+    /// Builds a history from `(base name, range of minutes)` pairs. Each chain writes one increment
+    /// in every minute of its range.
     fn history_of(chains: &[(&str, std::ops::RangeInclusive<u64>)]) -> ChainHistory {
         let mut history = ChainHistory::default();
         for (base_name, minutes) in chains {
@@ -226,7 +255,7 @@ mod tests {
 
     /// The restorable periods of the first hundred minutes. The base named `gone` counts as
     /// deleted.
-    fn periods(history: &ChainHistory, interval_minutes: u64) -> Vec<(u64, u64)> {
+    fn restorable_minutes(history: &ChainHistory, interval_minutes: u64) -> Vec<(u64, u64)> {
         let holes = history.holes(|name| name != "gone", Duration::from_mins(interval_minutes));
         let periods = periods_outside_holes(&holes, (0, 100 * MINUTE_MS)).into_iter();
         periods
@@ -247,29 +276,29 @@ mod tests {
     fn overlapping_and_adjacent_chains_form_one_period() {
         let history = history_of(&[("a", 0..=40), ("b", 30..=60), ("c", 61..=100)]);
 
-        assert_eq!(periods(&history, 1), [(0, 100)]);
+        assert_eq!(restorable_minutes(&history, 1), [(0, 100)]);
     }
 
     #[test]
     fn a_pause_is_a_hole_only_if_it_exceeds_the_interval() {
         let history = history_of(&[("a", 0..=20), ("a", 50..=100)]);
 
-        assert_eq!(periods(&history, 1), [(0, 20), (50, 100)]);
-        assert_eq!(periods(&history, 30), [(0, 100)]);
+        assert_eq!(restorable_minutes(&history, 1), [(0, 20), (50, 100)]);
+        assert_eq!(restorable_minutes(&history, 30), [(0, 100)]);
     }
 
     #[test]
     fn two_minutes_between_two_chains_are_a_hole() {
         let history = history_of(&[("a", 0..=20), ("b", 22..=100)]);
 
-        assert_eq!(periods(&history, 1), [(0, 20), (22, 100)]);
+        assert_eq!(restorable_minutes(&history, 1), [(0, 20), (22, 100)]);
     }
 
     #[test]
     fn a_chain_whose_base_is_gone_leaves_a_hole() {
         let history = history_of(&[("a", 0..=20), ("gone", 21..=60), ("c", 61..=100)]);
 
-        assert_eq!(periods(&history, 1), [(0, 20), (61, 100)]);
+        assert_eq!(restorable_minutes(&history, 1), [(0, 20), (61, 100)]);
     }
 
     #[test]
@@ -278,24 +307,24 @@ mod tests {
 
         history.record_damage(damage("a", 39));
         history.record_damage(damage("b", 70));
-        assert_eq!(periods(&history, 1), [(0, 39), (41, 70)]);
+        assert_eq!(restorable_minutes(&history, 1), [(0, 39), (41, 70)]);
 
         history.clear_damage("b");
-        assert_eq!(periods(&history, 1), [(0, 39), (41, 100)]);
+        assert_eq!(restorable_minutes(&history, 1), [(0, 39), (41, 100)]);
     }
 
     #[test]
-    fn the_files_of_a_clock_that_was_ahead_are_passed_over() {
+    fn an_epoch_whose_clock_was_ahead_is_not_chosen() {
         let history = history_of(&[("a", 0..=20), ("a", 70..=80), ("b", 31..=100)]);
 
         let epochs = [10, 75, 200].map(|minute| history.epoch_at(minute * MINUTE_MS));
 
         assert_eq!(epochs, [Some(0), Some(1), Some(1)]);
-        assert_eq!(periods(&history, 1), [(0, 20), (31, 100)]);
+        assert_eq!(restorable_minutes(&history, 1), [(0, 20), (31, 100)]);
     }
 
     #[test]
-    fn the_files_of_a_clock_that_was_behind_are_passed_over() {
+    fn an_epoch_whose_clock_was_behind_is_not_chosen() {
         let history = history_of(&[("a", 0..=60), ("b", 20..=25), ("b", 66..=100)]);
 
         let epochs = [22, 59, 64, 70].map(|minute| history.epoch_at(minute * MINUTE_MS));

@@ -48,7 +48,7 @@ fn conditions(node: u64, minute: u64) -> Conditions {
     }
 }
 
-fn conditions_without_writer(minute: u64) -> Conditions {
+fn conditions_with_writer_down(minute: u64) -> Conditions {
     Conditions {
         is_writer_up: false,
         ..conditions(2, minute)
@@ -84,7 +84,7 @@ fn only_the_writer_extends_a_healthy_chain() {
 
 #[test]
 fn another_node_continues_a_chain_in_s3() {
-    let step = chain(Destination::S3).next_step(&conditions_without_writer(101));
+    let step = chain(Destination::S3).next_step(&conditions_with_writer_down(101));
 
     std::assert_matches!(step, ChainStep::ExtendAt(at_ms) if at_ms < 101 * MINUTE_MS + 10_000);
 }
@@ -92,7 +92,7 @@ fn another_node_continues_a_chain_in_s3() {
 #[test]
 fn a_chain_in_a_directory_is_replaced_after_a_grace_period() {
     let needs_base = [102, 104].map(|minute| {
-        chain(Destination::Directory).needs_new_base(&conditions_without_writer(minute))
+        chain(Destination::Directory).needs_new_base(&conditions_with_writer_down(minute))
     });
 
     assert_eq!(needs_base, [false, true]);
@@ -219,7 +219,7 @@ fn a_report_of_damage_ends_the_chain_and_matches_the_golden_bytes() {
 }
 
 #[test]
-fn a_base_that_hangs_holds_back_purges_for_at_most_a_day() {
+fn a_chain_whose_base_never_finishes_ends_after_a_day() {
     let chain = Chain {
         tip: None,
         ..chain(Destination::Directory)

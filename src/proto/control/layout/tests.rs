@@ -60,8 +60,8 @@ fn commit_plan_command(version: u64) -> ClusterChange {
     }
 }
 
-/// Builds a node's report that it has adopted the layout and has all data for every preference
-/// list.
+/// Builds a node's report that it has adopted the layout and has all data for every preference list
+/// (a partition's ordered list of owners).
 fn full_progress_report(state: &State, node: NodeId) -> ClusterChange {
     let synced_lists = state
         .layout

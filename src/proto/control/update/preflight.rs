@@ -29,9 +29,9 @@ pub enum UnsupportedUpdate {
 
 /// Checks that this release can join the cluster.
 ///
-/// The originally installed program is always a node's first process. After an upgrade, it acts as
-/// a launcher that starts the newer release. `launcher_release` is the launcher's version, or
-/// `None` if the node runs the originally installed program directly.
+/// A node always starts by running the executable that was originally installed. After an upgrade,
+/// that executable acts as a launcher for the newer release. `launcher_release` is the launcher's
+/// version, or `None` if the node runs without a launcher.
 pub fn check(state: &State, launcher_release: Option<&str>) -> Result<(), UnsupportedUpdate> {
     let mut members = state.current_members().map(|(_, member)| member);
     if let Some(outdated_member) = members.find(|member| !release::is_supported(&member.release)) {

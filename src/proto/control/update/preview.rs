@@ -1,6 +1,6 @@
-//! Records the pending release: a release that an admin has checked (verified and previewed), but
-//! has not rolled out yet. The record is stored with the admin
-//! [`operations`](crate::control::operations).
+//! Records the pending release: a release that an admin has verified and previewed, but has not
+//! rolled out yet. The audit log calls this verification a "check". The record is stored with the
+//! admin [`operations`](crate::control::operations).
 //!
 //! The state holds only one rollout. If a pending release were stored as a paused rollout, it would
 //! overwrite the previous one, which could then no longer be rolled back.
@@ -25,8 +25,8 @@ pub enum ReleaseOrigin {
 const NO_DIGEST: [u8; 32] = [0; 32];
 
 impl PendingRelease {
-    /// The audit log text for the check of this release.
-    pub fn check_audit_text(&self) -> String {
+    /// The audit log text for verifying this release.
+    pub fn verification_audit_text(&self) -> String {
         format!(
             "checks release {}: {} bytes, SHA-256 {}",
             self.release,
@@ -44,7 +44,7 @@ impl PendingRelease {
         AuditRecord::from(action).with_detail(Detail::Release(Box::new(self.clone())))
     }
 
-    pub fn audit_record_for_check(&self, origin: ReleaseOrigin) -> AuditRecord {
+    pub fn verification_audit_record(&self, origin: ReleaseOrigin) -> AuditRecord {
         let sha256 = match origin {
             ReleaseOrigin::Upload => return self.audit_record(AuditAction::CheckRelease),
             ReleaseOrigin::ReleaseList => NO_DIGEST,
@@ -59,15 +59,15 @@ impl PendingRelease {
 }
 
 impl State {
-    /// Returns the pending release, the version that it would replace, and the time of the check.
-    /// Returns `None` if no release is pending, or if its rollout could not start now.
+    /// Returns the pending release, the version that it would replace, and the time at which it was
+    /// verified. Returns `None` if no release is pending, or if its rollout could not start now.
     pub fn pending_release(&self) -> Option<(PendingRelease, String, u64)> {
         let (
             Detail::Release(pending_release)
             | Detail::OfferedRelease {
                 pending_release, ..
             },
-            checked_at_ms,
+            verified_at_ms,
         ) = self.sections.operations.verified_release.as_ref()?
         else {
             return None;
@@ -79,7 +79,7 @@ impl State {
         Some((
             PendingRelease::clone(pending_release),
             replaced_release,
-            *checked_at_ms,
+            *verified_at_ms,
         ))
     }
 

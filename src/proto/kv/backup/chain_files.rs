@@ -78,7 +78,8 @@ pub fn is_base_checksum(name: &str) -> bool {
     name.ends_with(BASE_CHECKSUM_SUFFIX)
 }
 
-/// An increment's place in its chain.
+/// An increment's place in its chain: the times of its own snapshot and of the snapshot that it
+/// builds on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Link {
     pub at_ms: u64,
@@ -128,6 +129,7 @@ pub struct ChainFiles {
 /// The error for a missing increment that a later one builds on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
+    /// The time of the missing increment's snapshot.
     pub missing_ms: u64,
     /// The time of the newest snapshot before the gap that can be restored.
     pub intact_until_ms: u64,
@@ -135,8 +137,8 @@ pub struct Gap {
 
 impl ChainFiles {
     /// Parses the file names and sizes in a chain's folder. Returns `None` if the base's checksum
-    /// file is missing, because the backup then starts no chain and may not be a point-in-time
-    /// snapshot.
+    /// file is missing. A full backup without that file is not the base of a chain, and may not be
+    /// a point-in-time snapshot.
     pub fn parse(listing: &[(String, u64)]) -> Option<Self> {
         let checksums_with = |suffix: &'static str| {
             listing.iter().filter_map(move |(name, _)| {
@@ -186,20 +188,20 @@ impl ChainFiles {
     /// missing increment.
     pub fn newest_snapshot_until(&self, at_ms: u64) -> Option<u64> {
         let newest_increment = self.increments.range(..=at_ms).next_back();
-        let moment_ms = newest_increment.map_or(self.base_ms, |(moment_ms, _)| *moment_ms);
-        (moment_ms <= at_ms).then_some(moment_ms)
+        let snapshot_ms = newest_increment.map_or(self.base_ms, |(snapshot_ms, _)| *snapshot_ms);
+        (snapshot_ms <= at_ms).then_some(snapshot_ms)
     }
 
-    /// The increments that lead from the base to `moment_ms`, the oldest first.
-    pub fn path_to(&self, mut moment_ms: u64) -> Result<Vec<&IncrementFile>, Gap> {
+    /// The increments that lead from the base to `snapshot_ms`, the oldest first.
+    pub fn path_to(&self, mut snapshot_ms: u64) -> Result<Vec<&IncrementFile>, Gap> {
         let mut path = Vec::new();
-        while moment_ms != self.base_ms {
-            let increment = self.increments.get(&moment_ms).ok_or_else(|| Gap {
-                missing_ms: moment_ms,
-                intact_until_ms: self.intact_until(moment_ms),
+        while snapshot_ms != self.base_ms {
+            let increment = self.increments.get(&snapshot_ms).ok_or_else(|| Gap {
+                missing_ms: snapshot_ms,
+                intact_until_ms: self.intact_until(snapshot_ms),
             })?;
             path.push(increment);
-            moment_ms = increment.link.previous_ms;
+            snapshot_ms = increment.link.previous_ms;
         }
         path.reverse();
         Ok(path)
@@ -208,13 +210,16 @@ impl ChainFiles {
     /// The time of the newest snapshot up to `at_ms` that depends on no missing increment. Never
     /// earlier than `base_ms`.
     pub fn intact_until(&self, at_ms: u64) -> u64 {
-        let mut intact_moments = BTreeSet::from([self.base_ms]);
-        for (moment_ms, increment) in self.increments.range(..=at_ms) {
-            if intact_moments.contains(&increment.link.previous_ms) {
-                intact_moments.insert(*moment_ms);
+        let mut intact_snapshot_times = BTreeSet::from([self.base_ms]);
+        for (snapshot_ms, increment) in self.increments.range(..=at_ms) {
+            if intact_snapshot_times.contains(&increment.link.previous_ms) {
+                intact_snapshot_times.insert(*snapshot_ms);
             }
         }
-        intact_moments.last().copied().unwrap_or(self.base_ms)
+        intact_snapshot_times
+            .last()
+            .copied()
+            .unwrap_or(self.base_ms)
     }
 }
 
@@ -244,9 +249,9 @@ mod tests {
     fn the_chosen_snapshot_is_never_after_the_requested_time() {
         let chain = chain(&[(200, 100), (300, 200)]);
 
-        let moments = [99, 100, 299, 300].map(|at_ms| chain.newest_snapshot_until(at_ms));
+        let snapshot_times = [99, 100, 299, 300].map(|at_ms| chain.newest_snapshot_until(at_ms));
 
-        assert_eq!(moments, [None, Some(100), Some(200), Some(300)]);
+        assert_eq!(snapshot_times, [None, Some(100), Some(200), Some(300)]);
     }
 
     #[test]
@@ -264,13 +269,13 @@ mod tests {
         let path = chain.path_to(300).unwrap();
 
         assert_eq!(
-            Vec::from_iter(path.iter().map(|it| it.link.at_ms)),
+            Vec::from_iter(path.iter().map(|increment| increment.link.at_ms)),
             [250, 300]
         );
     }
 
     #[test]
-    fn a_gap_names_the_missing_increment_and_the_last_intact_moment() {
+    fn a_gap_names_the_missing_increment_and_the_last_intact_snapshot() {
         let chain = chain(&[(200, 100), (400, 300), (500, 400)]);
 
         assert_eq!(

@@ -1,5 +1,10 @@
 //! Tests each rule that decides which keys an incremental backup saves. The simulator tests the
 //! rules in combination.
+//!
+//! Each node gives its changes sequence numbers (seqnos). A *run* lasts from opening the node's
+//! index to closing it, and durably reserves the seqnos that it issues. A backup's *cursor* holds
+//! one position per node, from which that node *lists* its changed keys. A *reader* is a node that
+//! counts towards a key's read quorum.
 
 use super::{ChangedKey, Cursor, Position, RUNS_MAX, Replica, Runs};
 use ringfort_base::id::NodeId;
@@ -27,7 +32,7 @@ fn a_new_run_starts_above_every_issued_position() {
 }
 
 #[test]
-fn a_position_within_the_reservation_needs_no_write() {
+fn a_position_within_the_reservation_needs_no_new_reservation() {
     let runs = Runs::default()
         .with_reservation_for(position(1, 500))
         .unwrap();
@@ -36,7 +41,7 @@ fn a_position_within_the_reservation_needs_no_write() {
 }
 
 #[test]
-fn a_restored_directory_lists_the_numbers_that_it_assigns_again() {
+fn seqnos_reused_after_a_data_directory_restore_are_listed() {
     let restored_runs = Runs::default()
         .with_reservation_for(position(1, 500))
         .unwrap();
@@ -47,7 +52,7 @@ fn a_restored_directory_lists_the_numbers_that_it_assigns_again() {
 }
 
 #[test]
-fn a_forgotten_run_lists_all_keys() {
+fn all_keys_are_listed_for_a_position_from_a_forgotten_run() {
     let mut runs = Runs::default();
     for run in 0..=RUNS_MAX as u64 {
         runs = runs
@@ -59,7 +64,7 @@ fn a_forgotten_run_lists_all_keys() {
 }
 
 #[test]
-fn a_cursor_that_lacks_the_node_stops_its_purges() {
+fn a_node_purges_nothing_while_a_cursor_has_no_position_for_it() {
     let runs = Runs::default()
         .with_reservation_for(position(1, 500))
         .unwrap();
@@ -85,7 +90,7 @@ fn a_repaired_copy_is_saved_if_quorums_need_not_overlap() {
 }
 
 #[test]
-fn a_write_in_flight_holds_back_only_its_own_node() {
+fn an_in_flight_write_rewinds_the_cursor_only_for_the_node_that_has_it() {
     let replicas = [
         reader_replica(1, 8, Some(30)),
         reader_replica(2, 7, Some(40)),

@@ -31,7 +31,7 @@ pub enum IncrementResponse {
 /// A part of a node's changed keys, in the order of its storage index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangePage {
-    /// The point that the node's sequence of changes had reached at the snapshot.
+    /// The position in the node's sequence of changes at the time of the snapshot.
     pub position: Position,
     pub changes: Vec<ListedChange>,
     /// The listing is complete up to and including this key. `None` on the last page.
@@ -41,11 +41,13 @@ pub struct ChangePage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedChange {
     pub key: WireKey,
+    /// The sequence number of the change in the node's storage index.
     pub seqno: u64,
     pub fingerprint: u64,
     pub object_bytes: u64,
 }
 
+/// One node's replica of a key. `fingerprint` is a hash by which replicas are compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredCopy {
     pub fingerprint: u64,

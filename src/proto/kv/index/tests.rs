@@ -132,7 +132,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, rng_seed: RngSeed::Fixed(38), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn each_matching_key_is_a_hit_exactly_once(
+    fn a_query_finds_each_matching_key_exactly_once(
         values_by_key in prop::collection::vec(prop::collection::vec(arbitrary_text(), 0..4), 1..8),
         conditions in prop::array::uniform4(prop::option::weighted(0.3, arbitrary_text())),
         order in prop::sample::select(vec![ScanOrder::Forward, ScanOrder::Backward]),

@@ -215,27 +215,27 @@ impl Field {
         }
 
         note_versions.sort_unstable();
-        let count_cutoff = note_versions.iter().rev().nth(NOTES_MAX).copied();
+        let newest_excess_version = note_versions.iter().rev().nth(NOTES_MAX).copied();
         let dedup_dots: BTreeSet<Dot> = dedup_records
             .iter()
             .map(|dedup_record| dedup_record.dot)
             .collect();
         let should_keep = |note: &Item| {
-            Some((note.stamp, note.dot)) > count_cutoff
+            Some((note.stamp, note.dot)) > newest_excess_version
                 && (policy == AddNotePolicy::OutliveDedupRecord || dedup_dots.contains(&note.dot))
         };
         self.retain_notes(&should_keep, true);
     }
 
-    /// Retains the notes for which `should_keep` returns true. If `preserves_sums` is set, also
-    /// retains the notes that prevent an add from counting twice.
+    /// Retains the notes for which `should_keep` returns true. If `keeps_needed_notes` is set, also
+    /// retains the notes needed to prevent an add from counting twice.
     pub(super) fn retain_notes(
         &mut self,
         should_keep: &dyn Fn(&Item) -> bool,
-        preserves_sums: bool,
+        keeps_needed_notes: bool,
     ) {
         let prevents_double_count = |notes: &[&Item]| {
-            preserves_sums && notes.iter().any(|note| self.counted_amount(note).is_some())
+            keeps_needed_notes && notes.iter().any(|note| self.counted_amount(note).is_some())
         };
         let needed_request_ids: BTreeSet<u64> = self
             .repeated_adds()
@@ -250,7 +250,7 @@ impl Field {
         });
 
         for child in self.children.values_mut() {
-            child.retain_notes(should_keep, preserves_sums);
+            child.retain_notes(should_keep, keeps_needed_notes);
         }
         self.children.retain(|_, child| !child.is_empty());
     }

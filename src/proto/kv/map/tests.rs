@@ -512,6 +512,8 @@ fn a_duplicate_of_a_write_does_not_undo_a_later_removal() {
 
 #[test]
 fn the_note_of_a_keyed_add_has_a_stable_encoding_and_can_be_stripped() {
+    // An add that has an idempotency key also stores a *note*, with which a merge counts a
+    // duplicate of the add only once.
     let [with_note, _] = owners_with_duplicate_write(&json!({ "n": { "add": 5 } }));
     let mut without_note = Owner::new(1);
     without_note.patch(json!({ "n": { "add": 5 } }));

@@ -155,6 +155,7 @@ pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> 
     }
 }
 
+/// Returns the timestamp of the new version.
 fn choose_stamp(old: &Object, update: &Update, new_version: NewVersion) -> Stamp {
     let highest_stamp = old.highest_version().map(|(stamp, _)| stamp);
     let fixed_stamp = if let Condition::OlderThan(stamp) = update.condition {
@@ -267,7 +268,7 @@ fn find_refusal(old: &Object, update: &Update, new_version: NewVersion) -> Optio
 
     if refusal.is_none()
         && update.has_idempotency_key
-        && would_evict_recent_key(old, new_version.dedup_clock)
+        && would_evict_recent_record(old, new_version.dedup_clock)
     {
         return Some(Refusal::TooManyIdempotencyKeys);
     }
@@ -276,7 +277,7 @@ fn find_refusal(old: &Object, update: &Update, new_version: NewVersion) -> Optio
 
 /// Whether storing one more `Idempotency-Key` would evict one that is younger than
 /// [`RETRY_WINDOW_MS`].
-fn would_evict_recent_key(old: &Object, dedup_clock: DedupClock) -> bool {
+fn would_evict_recent_record(old: &Object, dedup_clock: DedupClock) -> bool {
     let recent_expiry_min_ms = dedup_clock
         .now_ms
         .saturating_add(time::millis(IDEMPOTENCY_KEY_TTL) - RETRY_WINDOW_MS);

@@ -85,7 +85,8 @@ pub enum Answer {
         response_count: usize,
         needed_count: usize,
     },
-    /// The value could not be settled in time, or the required owner is unavailable.
+    /// The value could not be settled in time, or the owner that was passed to
+    /// `Read::with_required_owner` is unavailable.
     NotSettled,
 }
 
@@ -131,6 +132,7 @@ struct Owner {
 pub struct Read {
     /// The kind of the key's bucket, which decides how objects are merged.
     kind: Kind,
+    /// The read quorum: the owners that count towards R, and R itself.
     read_rule: Quorum,
     /// A value is settled when the owners that hold it satisfy all of these rules.
     settle_rules: Vec<Quorum>,

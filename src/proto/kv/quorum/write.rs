@@ -78,8 +78,8 @@ impl PreWriteRead {
 pub enum Input {
     /// The owner has merged the write durably.
     Stored {
-        /// The `round` of the [`WriteEffect::Send`] that this input acknowledges. For the local
-        /// journal, pass [`Write::round`].
+        /// The `round` of the [`WriteEffect::Send`] that this input acknowledges. When reporting
+        /// the local journal sync, use [`Write::round`].
         round: u32,
         /// In an `lww` bucket, the timestamp and dot (write id) of the owner's winning version
         /// after the merge.
@@ -107,7 +107,7 @@ pub enum WriteEffect {
         /// The highest timestamp that a quorum reported.
         stamp_to_beat: Stamp,
     },
-    /// Look up the rules of the newer epoch, and call [`Write::restart`].
+    /// Look up the quorum rules of the newer epoch, and call [`Write::restart`].
     RefreshRules,
     /// Store a hint for this owner, which is down or did not respond.
     StoreHint {
@@ -138,6 +138,8 @@ enum OwnerState {
 #[derive(Debug)]
 pub struct Write {
     local_node: NodeId,
+    /// The write must reach all of these quorums. A key that is moving has one for its old owners
+    /// and one for its new owners.
     rules: Vec<Quorum>,
     object: Arc<Object>,
     /// The write's timestamp and dot, for comparison with the winners that owners report. `None`

@@ -1,5 +1,8 @@
 //! Tests the queue's limits, its handling of wrong clocks, and its stored format. The ordering of
 //! queue operations is tested elsewhere, by the simulator.
+//!
+//! A *row* is the stored value that holds one group's jobs. A *take* leases the row's next job to a
+//! worker. A *dead* job is no longer retried.
 
 use super::*;
 use crate::cluster::time::ClusterTime;

@@ -28,11 +28,13 @@ const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 const KEY_COST_BYTES: u64 = 1024;
 /// The least garbage that justifies scanning a bucket or copying a file.
 const GARBAGE_BYTES_MIN: u64 = 256 * 1024;
-/// A bucket is scanned again once its new garbage reaches `bucket size / RESCAN_GARBAGE_DIVISOR`,
-/// but at least `GARBAGE_BYTES_MIN`. While disk space is low, that minimum is enough.
+/// A bucket is scanned again once its new garbage reaches both `GARBAGE_BYTES_MIN` and
+/// `bucket size / RESCAN_GARBAGE_DIVISOR`. While disk space is low, `GARBAGE_BYTES_MIN` alone is
+/// enough.
 const RESCAN_GARBAGE_DIVISOR: u64 = 20;
 /// A file's live objects are copied out once its garbage reaches both [`GARBAGE_BYTES_MIN`] and
-/// `file size / EMPTYING_GARBAGE_DIVISOR`. While disk space is low, the first is enough.
+/// `file size / EMPTYING_GARBAGE_DIVISOR`. While disk space is low, `GARBAGE_BYTES_MIN` alone is
+/// enough.
 const EMPTYING_GARBAGE_DIVISOR: u64 = 4;
 /// No objects are moved out of the tree while its garbage exceeds both this limit and a tenth of
 /// its size, because each move adds to that garbage.

@@ -137,9 +137,9 @@ fn assert_contains_acked(recovered: &Records, acked: &Records) {
 
 #[test]
 fn after_a_failed_sync_nothing_is_acked_and_no_caller_hangs() {
-    for failing_sync in 1..=20 {
-        let fixture = Fixture::new(SIZES, Faults::with_failing_sync(failing_sync));
-        let mut random = XorShift(failing_sync);
+    for failing_sync_number in 1..=20 {
+        let fixture = Fixture::new(SIZES, Faults::with_failing_sync(failing_sync_number));
+        let mut random = XorShift(failing_sync_number);
         let mut acked = Records::new();
         let mut has_failed = false;
         for _ in 0..40 {
@@ -148,7 +148,7 @@ fn after_a_failed_sync_nothing_is_acked_and_no_caller_hangs() {
             for (record, ack) in batch.into_iter().zip(acks) {
                 match ack.map(AckReceiver::blocking_recv) {
                     Ok(Ok(Ok(()))) if has_failed => {
-                        panic!("an ack after the failed sync {failing_sync}")
+                        panic!("an ack after the failed sync {failing_sync_number}")
                     }
                     Ok(Ok(Ok(()))) => acked.push(record),
                     Ok(Ok(Err(_)) | Err(_)) | Err(_) => has_failed = true,
@@ -157,7 +157,7 @@ fn after_a_failed_sync_nothing_is_acked_and_no_caller_hangs() {
         }
         fixture.journal.close();
         assert!(has_failed);
-        assert_eq!(fixture.poison_count(), 1, "sync {failing_sync}");
+        assert_eq!(fixture.poison_count(), 1, "sync {failing_sync_number}");
         assert_eq!(fixture.submit(b"late").unwrap_err(), SubmitError::Closed);
         assert_eq!(fixture.notifications.lock().committed, acked);
         assert_contains_acked(&fixture.durable_records(), &acked);
@@ -172,7 +172,7 @@ fn after_a_failed_sync_nothing_is_acked_and_no_caller_hangs() {
         assert_eq!(
             recover_records(disk.snapshot().after_power_cut()),
             replayed,
-            "sync {failing_sync}"
+            "sync {failing_sync_number}"
         );
         for disk_state in disk.take_history() {
             disk_state.for_each_crash_image(&mut |image| {
@@ -285,7 +285,7 @@ fn assert_recovers_exactly(disk: &MemoryDisk, acked: &Records) {
 fn partially_written_group_is_refused_and_never_recovered() {
     // The record ends in zeros, and the preallocated segment is zero-filled too. So a write that
     // stops within the record's trailing zeros could look complete.
-    let zero_tailed_record = [[7; 100].as_slice(), &[0; 700]].concat();
+    let record_ending_in_zeros = [[7; 100].as_slice(), &[0; 700]].concat();
     let mut refusal_count = 0;
     for free_bytes in 0.. {
         let disk = MemoryDisk::default();
@@ -293,7 +293,7 @@ fn partially_written_group_is_refused_and_never_recovered() {
         let mut acked = vec![vec![1; 50]];
         commit(&mut log, &acked);
         disk.set_faults(Faults::with_free_bytes(free_bytes));
-        match log.append([zero_tailed_record.as_slice()]) {
+        match log.append([record_ending_in_zeros.as_slice()]) {
             Err(JournalError::NoSpace { .. }) => refusal_count += 1,
             result => {
                 result.unwrap();

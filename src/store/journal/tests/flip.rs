@@ -394,7 +394,7 @@ fn contains(bytes: &[u8], needle: &[u8]) -> bool {
 }
 
 #[test]
-fn an_older_segment_that_ends_before_the_checkpoint_is_refused() {
+fn a_stale_copy_of_a_segment_that_ends_before_the_checkpoint_is_refused() {
     let disk = MemoryDisk::default();
     let name = format::segment_name(1);
     let mut log = open(&disk, SIZES).unwrap().log;

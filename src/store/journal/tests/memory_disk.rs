@@ -81,7 +81,7 @@ pub struct Faults {
     pub failing_sync: Option<u64>,
     /// The number of the sync that does nothing but reports success.
     pub lying_sync: Option<u64>,
-    /// Makes writes short: each call writes at most this many bytes.
+    /// Simulates partial writes: each call writes at most this many bytes.
     pub write_bytes_max: Option<usize>,
     /// Creating or growing a file fails.
     pub is_full: bool,
@@ -429,19 +429,19 @@ impl DiskState {
                 .map(|(inode, write)| match name_of(*inode) {
                     // The file has no name, so its content does not matter.
                     None => vec![Vec::new()],
-                    // Recovery removes temporary files unread, so two variants suffice: the write
-                    // is lost or whole.
+                    // Recovery deletes temporary files without reading them, so two variants
+                    // suffice: the write is lost, or it survives completely.
                     Some(name) if name.ends_with(".new") => vec![Vec::new(), vec![write.clone()]],
                     Some(_) => self.torn_variants(*inode, write),
                 });
             let variants: Vec<_> = variants.collect();
-            let visible_write_count = unsynced_writes
+            let named_file_write_count = unsynced_writes
                 .iter()
                 .filter(|(inode, _)| name_of(*inode).is_some())
                 .count();
             assert!(
-                visible_write_count <= UNSYNCED_WRITES_MAX,
-                "{visible_write_count} outstanding writes"
+                named_file_write_count <= UNSYNCED_WRITES_MAX,
+                "{named_file_write_count} outstanding writes"
             );
             for_each_combination(&variants, &mut Vec::new(), &mut |choice: &[Vec<
                 Write,

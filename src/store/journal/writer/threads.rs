@@ -27,8 +27,8 @@ use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::alarm::detect::sync_bucket;
 
 /// The longest time that the writer delays a group so that more records share its sync. In
-/// measurements with 20 or more records per group, a record's share of the sync cost less than
-/// handling its request.
+/// measurements with 20 or more records per group, the sync cost less per record than handling the
+/// record's request.
 const GATHER_DELAY_MAX: Duration = Duration::from_micros(1500);
 
 /// At or above this write rate, new segments are zeroed in larger pieces ([`FillMethod::Folios`]).
@@ -131,9 +131,9 @@ struct Writer<D: Disk, L: CommitListener> {
     /// The number of the last segment that was requested.
     last_requested_segment: u64,
     write_volume: WriteVolume,
-    /// Whether the last [`Log::append_idle_mark`] failed for lack of disk space. If so, it is
-    /// retried only after the next commit. Each attempt tries to create a segment, which briefly
-    /// uses up all free space.
+    /// Whether the last [`Log::append_idle_mark`] failed for lack of disk space. If so, it is not
+    /// retried until after the next commit, because each attempt tries to create a segment and so
+    /// briefly uses up all free space.
     idle_mark_lacked_space: bool,
     /// The earliest time for the next idle mark: an empty group, which proves that the group before
     /// it was written completely.
@@ -152,7 +152,7 @@ enum WriterAction<F> {
     CommitGroup(Vec<QueuedRecord>),
     AppendIdleMark,
     Checkpoint(Position),
-    Reserve(Vec<(usize, oneshot::Sender<bool>)>),
+    MakeRoom(Vec<(usize, oneshot::Sender<bool>)>),
     AdoptSegment(Segment<F>),
     Close,
 }
@@ -196,7 +196,7 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
                     }
                     other => other?,
                 },
-                WriterAction::Reserve(requests) => self.make_room(requests)?,
+                WriterAction::MakeRoom(requests) => self.make_room(requests)?,
                 WriterAction::AdoptSegment(segment) => self.adopt_prepared_segment(segment),
                 WriterAction::Close => return self.close(),
             }
@@ -274,7 +274,7 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
                 return WriterAction::Checkpoint(position);
             }
             if !queue.reservations.is_empty() {
-                return WriterAction::Reserve(std::mem::take(&mut queue.reservations));
+                return WriterAction::MakeRoom(std::mem::take(&mut queue.reservations));
             }
 
             if !queue.records.is_empty() {
@@ -317,6 +317,8 @@ impl<D: Disk, L: CommitListener> Writer<D, L> {
         }
     }
 
+    /// Makes room in the log for the largest of the requested record lengths, and reports to every
+    /// requester whether that succeeded.
     fn make_room(
         &mut self,
         requests: Vec<(usize, oneshot::Sender<bool>)>,

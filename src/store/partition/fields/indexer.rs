@@ -478,7 +478,7 @@ impl Indexer {
         let mut rows = RowChanges::new();
         let mut object_count = 0;
         let mut step_bytes = 0;
-        let mut last_key = None;
+        let mut resume_after = None;
         let mut is_readable = true;
         let scan_result = main_index.scan(
             &scan_start,
@@ -498,10 +498,10 @@ impl Indexer {
 
                 object_count += 1;
                 step_bytes += encoded_object.len();
-                last_key = (object_count.max(rows.len()) >= STEP_ITEMS_MAX
+                resume_after = (object_count.max(rows.len()) >= STEP_ITEMS_MAX
                     || step_bytes >= STEP_BYTES_MAX)
                     .then(|| stored_key.to_vec());
-                if last_key.is_some() {
+                if resume_after.is_some() {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())
@@ -516,8 +516,8 @@ impl Indexer {
             self.retry_at.get_or_insert(time::mono() + RETRY_DELAY);
             *self.shared.failure.lock() =
                 Some(format!("a value in partition {partition} is damaged"));
-        } else if let Some(last_key) = last_key {
-            self.build_cursor = Some((index_id, last_key));
+        } else if let Some(resume_after) = resume_after {
+            self.build_cursor = Some((index_id, resume_after));
         } else {
             let mut progress = self.shared.build_progress.lock();
             progress

@@ -49,8 +49,9 @@ impl SavedSummaries<'_> {
 }
 
 pub(super) struct SummaryFile {
-    /// The directory's path and an open handle. With the handle, the directory can be synced after
-    /// a file removal even if the process has run out of file descriptors.
+    /// The path and an open handle of the file's directory, or `None` if nothing is saved to disk.
+    /// The handle stays open so that the directory can be synced after a file removal, even if the
+    /// process has run out of file descriptors.
     dir: Option<(PathBuf, fs::File)>,
 }
 

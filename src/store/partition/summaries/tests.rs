@@ -91,12 +91,12 @@ fn random_object(counter: u64, random: u64) -> Object {
     object
 }
 
-fn copy_journal_dir(from: &Path, to: &Path) -> std::io::Result<()> {
+fn copy_without_segments(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            copy_journal_dir(&entry.path(), &to.join(entry.file_name()))?;
+            copy_without_segments(&entry.path(), &to.join(entry.file_name()))?;
         } else if entry
             .path()
             .extension()
@@ -417,8 +417,9 @@ fn possibly_stale_or_damaged_summaries_are_rebuilt() {
     for fault in 0..5 {
         let summaries_path = fixture.summaries_path();
         let outdated_file = fs::read(&summaries_path).unwrap();
-        fixture = fixture
-            .restart(|dir| copy_journal_dir(&dir.join("journal"), &dir.join("earlier")).unwrap());
+        fixture = fixture.restart(|dir| {
+            copy_without_segments(&dir.join("journal"), &dir.join("earlier")).unwrap()
+        });
         fixture.write_random_changes(&keys, fault, fault * 9..(fault + 1) * 9);
 
         fixture = fixture.restart(|dir| match fault {

@@ -1,8 +1,8 @@
 //! Tests that a delayed copy of an object cannot resurrect deleted values after a purge (removal of
 //! tombstones). Each purge raises a per-partition counter, the purge floor. A copy carries the
 //! floor that its sender had when it read the object, and a receiver with a higher floor rejects
-//! it. Until the purge removes its first tombstone there, the receiver still accepts the previous
-//! floor for keys that it holds.
+//! it. There is one exception: until the purge has removed a tombstone on the receiver, the
+//! receiver accepts the previous floor for keys that it holds.
 
 use super::*;
 

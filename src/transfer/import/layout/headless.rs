@@ -8,7 +8,7 @@ use crate::import::text::content_error;
 
 const YEAR_RANGE: std::ops::RangeInclusive<i64> = 1900..=2100;
 /// A row of consecutive numbers (1, 2, 3, …) counts as a header if it has at least this many
-/// numbers. For years, two are enough.
+/// numbers. If they all lie in `YEAR_RANGE`, two are enough.
 const CONSECUTIVE_NUMBERS_MIN: usize = 5;
 /// A field of the first row that has no `value_pattern` counts as data if it recurs at least this
 /// often in its column. An example is `DE` at the top of a column of country codes.

@@ -88,8 +88,8 @@ impl Subheadings {
         }
 
         // A row of units must have both a label such as `unit` and text in at least three numeric
-        // columns. Either alone could be data: `unit` could be a key in a table of settings, and
-        // "offline" could stand in for a reading.
+        // columns. A data row could meet either condition alone: `unit` could be a key in a table
+        // of settings, and a text such as "offline" could replace a missing measurement.
         let is_units_row = UNIT_LABELS.contains(&first_subheading.field(0).to_lowercase().as_str())
             && count_text_fields(first_subheading) > 2;
         let has_no_key = |row: &SampleRow| matches!(row.field(0), "" | "[0]");
@@ -114,6 +114,7 @@ impl Subheadings {
         })
     }
 
+    /// A note for the user if the header spans several rows, of which only the first is read.
     pub fn note(&self) -> Option<String> {
         (self.row_count > 0).then(|| {
             format!(

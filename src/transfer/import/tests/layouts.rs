@@ -233,7 +233,8 @@ fn a_web_page_is_detected_and_refused() {
 
 #[test]
 fn a_file_is_refused_unless_one_row_in_ten_is_valid() {
-    let is_refused = |rows, rejected| too_few_valid_message(rows, rejected, Format::Csv).is_some();
+    let is_refused =
+        |total, rejected| too_few_valid_message(total, rejected, Format::Csv).is_some();
     assert_eq!(
         [
             is_refused(9, 8),
@@ -359,10 +360,10 @@ fn a_last_row_labelled_as_a_total_is_rejected() {
 
 #[test]
 fn a_note_names_the_first_line_of_a_skipped_footer() {
-    for (skip_footer, line) in [(1, 4), (2, 3)] {
+    for (footer_rows, line) in [(1, 4), (2, 3)] {
         let table_options = TableOptions {
             column_names: None,
-            footer_row_count: Some(skip_footer),
+            footer_row_count: Some(footer_rows),
         };
         let options = ParseOptions {
             table_options,

@@ -107,9 +107,9 @@ fn a_column_with_an_empty_or_repeated_name_is_renamed() {
          header row"
     );
 
-    let rows_with_remark = read_csv(b"id,n,\na,1,late\nb,2,\nc,3,\n").unwrap();
+    let rows_with_unnamed_column = read_csv(b"id,n,\na,1,late\nb,2,\nc,3,\n").unwrap();
     assert_eq!(
-        rows_with_remark[..2],
+        rows_with_unnamed_column[..2],
         [
             r#"2 a={"id":"a","n":"1","column_3":"late"}"#,
             r#"3 b={"id":"b","n":"2"}"#

@@ -105,8 +105,8 @@ impl Shares {
                 (min * PARTITIONS)
                     .saturating_sub(seats_by_zone.get(zone).copied().unwrap_or_default())
             };
-            // `seats_below_minimum` is what a zone lacks to reach its minimum. Once the minimums
-            // need all remaining seats, only zones below their minimum get seats.
+            // Once the zones need all remaining seats to reach their minimums, only zones below
+            // their minimum get seats.
             let are_all_seats_reserved = (0..seats_by_zone.len())
                 .map(seats_below_minimum)
                 .sum::<usize>()

@@ -94,12 +94,12 @@ fn assert_lists_valid(nodes: &Nodes, lists: &OwnerLists) {
         .collect();
     assert_eq!(lists.len(), PARTITIONS);
     for list in lists {
-        let distinct: BTreeSet<_> = list.iter().copied().collect();
+        let distinct_owners: BTreeSet<_> = list.iter().copied().collect();
         assert_eq!(
-            (list.len(), distinct.len()),
+            (list.len(), distinct_owners.len()),
             (weighted_nodes.len().min(9), list.len())
         );
-        assert!(distinct.is_subset(&weighted_nodes));
+        assert!(distinct_owners.is_subset(&weighted_nodes));
     }
 }
 
@@ -152,8 +152,8 @@ fn adding_and_removing_nodes_moves_the_fewest_partitions() {
         let after = claim_from_previous(&equal_nodes(1..=node_count), &lists);
         let move_count = count_moves(&lists, &after, 3);
         let node_count = usize::try_from(node_count).unwrap();
-        let replicas = 3.min(node_count);
-        let fair_share = (PARTITIONS * replicas).div_ceil(node_count);
+        let replica_count = 3.min(node_count);
+        let fair_share = (PARTITIONS * replica_count).div_ceil(node_count);
         assert!(
             move_count <= fair_share,
             "the {node_count}th moved {move_count}, its share is {fair_share}"

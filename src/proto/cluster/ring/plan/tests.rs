@@ -16,7 +16,7 @@ fn candidates(ids: &[u64]) -> BTreeMap<NodeId, Candidate> {
 
 /// Completes all transitions (changes of owners). Every node repeatedly reports that it has stored
 /// the latest layout and has copied its partitions.
-fn finish_transitions(layout: &mut Layout, replications: &[BucketReplication]) {
+fn finish_transitions(layout: &mut Layout, replication_settings: &[BucketReplication]) {
     loop {
         let layout_before = layout.clone();
         let synced_lists: Vec<_> = layout
@@ -30,7 +30,12 @@ fn finish_transitions(layout: &mut Layout, replications: &[BucketReplication]) {
             .copied()
             .collect();
         for node in nodes {
-            layout.handle_sync_report(node, layout_before.version, &synced_lists, replications);
+            layout.handle_sync_report(
+                node,
+                layout_before.version,
+                &synced_lists,
+                replication_settings,
+            );
         }
         if *layout == layout_before {
             return assert!(layout.has_no_transitions());

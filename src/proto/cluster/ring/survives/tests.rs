@@ -107,11 +107,15 @@ fn dead_and_unsynced_owners_do_not_count_for_the_margin() {
         .get_mut(PartitionId(9))
         .current
         .synced = node_ids(&[1, 3, 4, 5, 6]);
-    let cause = strict_margins(&six_node_layout, &ALL_NODES, &[])
+    let limiting_quorum = strict_margins(&six_node_layout, &ALL_NODES, &[])
         .machines
         .limiting_quorum;
     assert_eq!(
-        (cause.partition, cause.bucket_index, cause.list_role),
+        (
+            limiting_quorum.partition,
+            limiting_quorum.bucket_index,
+            limiting_quorum.list_role
+        ),
         (PartitionId(9), 0, ListRole::ReadWrite)
     );
 }
@@ -133,7 +137,7 @@ fn an_owner_that_is_not_synced_counts_for_the_write_quorum() {
 }
 
 #[test]
-fn both_lists_of_a_transition_count_and_the_cause_names_the_limiting_list() {
+fn old_and_new_owners_both_count_and_the_limiting_list_is_reported() {
     let mut six_node_layout = layout_with_owners(&[1, 2, 3]);
     let buckets = [
         replication(2, 2, 1),
@@ -150,11 +154,15 @@ fn both_lists_of_a_transition_count_and_the_cause_names_the_limiting_list() {
         (Some(1), Some(1)),
         "nobody is synced there and nobody need be"
     );
-    let cause = strict_margins(&six_node_layout, &[1, 2, 3, 4, 5], &buckets[1..])
+    let limiting_quorum = strict_margins(&six_node_layout, &[1, 2, 3, 4, 5], &buckets[1..])
         .machines
         .limiting_quorum;
     assert_eq!(
-        (cause.partition, cause.bucket_index, cause.list_role),
+        (
+            limiting_quorum.partition,
+            limiting_quorum.bucket_index,
+            limiting_quorum.list_role
+        ),
         (PartitionId(200), 0, ListRole::WriteOnly)
     );
     six_node_layout.assignments.get_mut(PartitionId(200)).next = Some(NextList {

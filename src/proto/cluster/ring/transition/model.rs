@@ -87,7 +87,7 @@ struct World {
     control_log: Vec<ControlState>,
     nodes: BTreeMap<NodeId, Node>,
     /// The nodes that were removed permanently.
-    gone_nodes: BTreeSet<NodeId>,
+    dead_nodes: BTreeSet<NodeId>,
     writes: Vec<Request>,
     acked_writes: BTreeSet<usize>,
     /// Sync reports that have not reached the control state yet. Each has the reporting node, its
@@ -120,7 +120,7 @@ impl World {
             nodes: (1..=NODE_COUNT)
                 .map(|id| (NodeId(id), Node::default()))
                 .collect(),
-            gone_nodes: BTreeSet::new(),
+            dead_nodes: BTreeSet::new(),
             writes: Vec::new(),
             acked_writes: BTreeSet::new(),
             pending_reports: Vec::new(),
@@ -160,12 +160,12 @@ impl World {
 
     /// Picks the log index of a coordinator's control state, which may be stale.
     fn pick_log_index(&self, pick: u8) -> usize {
-        let age = if pick < 128 {
+        let commands_behind = if pick < 128 {
             0
         } else {
             usize::from(pick - 128) / 16
         };
-        self.control_log.len().saturating_sub(1 + age)
+        self.control_log.len().saturating_sub(1 + commands_behind)
     }
 
     fn new_request(&self, staleness_pick: u8, bucket_pick: u8) -> Request {
@@ -184,7 +184,7 @@ impl World {
         let node_epoch = self.control_log[self.nodes[&node].log_index]
             .assignment()
             .epoch;
-        if self.gone_nodes.contains(&node) || self.nodes[&node].is_refilling || node_epoch > epoch {
+        if self.dead_nodes.contains(&node) || self.nodes[&node].is_refilling || node_epoch > epoch {
             return false;
         }
         self.adopt(node, log_index);
@@ -318,7 +318,7 @@ impl World {
     /// Lets `node` copy and merge the data of one source. Once it has merged enough sources, the
     /// node becomes synced, or ends its refill.
     fn merge_one_source(&mut self, node: NodeId, list_pick: u8, source_pick: u8) {
-        if self.gone_nodes.contains(&node) {
+        if self.dead_nodes.contains(&node) {
             return;
         }
         let log_index = self.nodes[&node].log_index;
@@ -406,7 +406,7 @@ impl World {
             is_refilling,
             ..
         } = &self.nodes[&node];
-        if self.gone_nodes.contains(&node) || *is_refilling {
+        if self.dead_nodes.contains(&node) || *is_refilling {
             return;
         }
         self.pending_reports.push((
@@ -471,10 +471,10 @@ impl World {
         }
     }
 
-    fn commit_random_plan(&mut self, order_pick: u8, len_pick: u8) {
+    fn commit_random_plan(&mut self, order_pick: u8, owner_count_pick: u8) {
         let mut ids: Vec<_> = (1..=NODE_COUNT)
             .map(NodeId)
-            .filter(|node| !self.gone_nodes.contains(node))
+            .filter(|node| !self.dead_nodes.contains(node))
             .collect();
         let rotation = usize::from(order_pick) % ids.len();
         ids.rotate_left(rotation);
@@ -482,7 +482,7 @@ impl World {
             let third_index = 2 % ids.len();
             ids.swap(0, third_index);
         }
-        ids.truncate(usize::from(len_pick) % 6 + 1);
+        ids.truncate(usize::from(owner_count_pick) % 6 + 1);
         self.commit_owners(&ids);
     }
 
@@ -550,7 +550,7 @@ impl World {
     /// hold every acked write.
     fn maybe_wipe(&mut self, id: NodeId, chance_pick: u8) {
         if !chance_pick.is_multiple_of(4)
-            || !self.gone_nodes.is_empty()
+            || !self.dead_nodes.is_empty()
             || self.nodes.values().any(|node| node.is_refilling)
         {
             return;
@@ -579,33 +579,35 @@ impl World {
     /// other owner holds.
     fn maybe_kill(&mut self, id: NodeId, chance_pick: u8) {
         if !chance_pick.is_multiple_of(4)
-            || self.gone_nodes.len() > 2
+            || self.dead_nodes.len() > 2
             || self.nodes.values().any(|node| node.is_refilling)
         {
             return;
         }
-        self.gone_nodes.insert(id);
+        self.dead_nodes.insert(id);
         self.accept_loss();
         self.commit_random_plan(chance_pick, 4);
         self.accept_loss();
     }
 
+    /// Lets the operator accept the data loss on the dead nodes. Reads then no longer have to find
+    /// the acked writes that no surviving owner holds.
     fn accept_loss(&mut self) {
-        let gone_nodes = self.gone_nodes.clone();
+        let dead_nodes = self.dead_nodes.clone();
         let mut partitions_with_loss = Vec::new();
         self.apply_command(|control| {
-            partitions_with_loss = control.layout.accept_loss(&gone_nodes, &control.buckets)
+            partitions_with_loss = control.layout.accept_loss(&dead_nodes, &control.buckets)
         });
         if !partitions_with_loss.contains(&PARTITION) {
             return;
         }
-        // Acks from `gone_nodes` no longer count for writes in flight.
+        // Acks from `dead_nodes` no longer count for writes in flight.
         for write in &mut self.writes {
-            write.responders.retain(|node| !gone_nodes.contains(node));
+            write.responders.retain(|node| !dead_nodes.contains(node));
         }
         if self.newest_state().assignment().next.is_none() {
             // Accepting the loss completed the transition, which was only waiting for former owners
-            // that are gone. The new owners hold every acked write.
+            // that are dead. The new owners hold every acked write.
             return;
         }
         let mut surviving_writes = BTreeSet::new();
@@ -646,7 +648,7 @@ impl World {
             .nodes
             .keys()
             .copied()
-            .filter(|node| !self.gone_nodes.contains(node))
+            .filter(|node| !self.dead_nodes.contains(node))
             .collect();
         for _ in 0..12 {
             self.run_sync_round(&live_nodes);
@@ -665,7 +667,7 @@ impl World {
             control.layout.has_no_transitions(),
             "{:?} without {:?}",
             control.assignment(),
-            self.gone_nodes
+            self.dead_nodes
         );
         assert_eq!(
             (

@@ -31,7 +31,7 @@ fn plan_with_owners(layout: &Layout, owners: &[u64]) -> Plan {
     }
 }
 
-/// Lets these nodes report that they have adopted the current layout version.
+/// Makes these nodes report that they have adopted the current layout version.
 fn report_adopted(layout: &mut Layout, ids: &[u64], buckets: &[BucketReplication]) {
     let version = layout.version;
     for id in ids {
@@ -39,7 +39,7 @@ fn report_adopted(layout: &mut Layout, ids: &[u64], buckets: &[BucketReplication
     }
 }
 
-/// Lets each of these nodes report that it is synced in every partition's target list. The target
+/// Makes each of these nodes report that it is synced in every partition's target list. The target
 /// list is the next list during a transition, and the current list otherwise.
 fn report_synced(layout: &mut Layout, ids: &[u64], buckets: &[BucketReplication]) {
     for id in ids {
@@ -126,7 +126,7 @@ fn a_partition_grows_from_one_owner_to_three_in_phases() {
 }
 
 #[test]
-fn reports_with_a_wrong_version_list_or_node_are_ignored() {
+fn reports_with_a_wrong_layout_version_or_list_id_or_node_are_ignored() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     layout
@@ -232,7 +232,7 @@ fn the_next_list_can_be_replaced_or_cancelled_until_it_serves_reads() {
 }
 
 #[test]
-fn reordering_owners_or_changing_an_unused_tail_needs_no_transition() {
+fn reordering_owners_or_changing_owners_that_no_bucket_uses_needs_no_transition() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     let epoch = layout.assignment(PARTITION).epoch;

@@ -14,18 +14,20 @@ use ringfort_base::id::NodeId;
 
 const DEADLINE_MS: u64 = 2_000;
 
-fn start_read(read_rule: Quorum, write_back_rules: Vec<Quorum>) -> Read {
+/// Starts a read that contacts all owners. It answers only once the owners that hold the value
+/// satisfy all `settle_rules`.
+fn start_read(read_rule: Quorum, settle_rules: Vec<Quorum>) -> Read {
     Read::new(
         Kind::Siblings,
         read_rule,
-        write_back_rules,
+        settle_rules,
         Fanout::All,
         0,
         DEADLINE_MS,
     )
 }
 
-/// A read with R = W = 2 of three owners, with a single quorum rule.
+/// Starts a read with three owners and R = W = 2, while no change of owners is in progress.
 fn default_read() -> Read {
     start_read(quorum_rule(1..=3, 2), vec![quorum_rule(1..=3, 2)])
 }

@@ -1,5 +1,10 @@
 //! Tests how a partition's list of owners changes when nodes are permanently lost or have lost
 //! their data. A node that has lost its data is refilled from the other owners.
+//!
+//! `phase` names the stage of a transition from the current to the next list of owners:
+//! - `Rest`: there is no transition.
+//! - `Both`: writes use both lists, and reads use the current list.
+//! - `ReadNext`: writes use both lists, and reads use the next list.
 
 use std::collections::BTreeSet;
 
