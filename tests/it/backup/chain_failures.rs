@@ -337,7 +337,7 @@ async fn the_alarm_ends_when_a_damaged_increment_is_put_back() {
 
 #[tokio::test]
 async fn the_full_check_finds_that_a_finished_chain_has_lost_its_base() {
-    let site = Site::start().await;
+    let site = Site::start_with_adjustable_clock().await;
     let owner = &site.owner;
     fill(owner).await;
     site.begin_chain().await;
@@ -365,31 +365,27 @@ async fn a_moment_with_known_damage_gives_way_to_an_earlier_one_in_the_other_pla
     let (site, mock) = (Site::start().await, Mock::start().await);
     let owner = &site.owner;
     fill(owner).await;
-    site.begin_chain().await;
+    set(owner, "backup_increments", "1h").await;
+    let first_plan_in = async |place: &str| {
+        let request = json!({ "at": "now", "place": place, "buckets": ["l"], "as": "copy" });
+        eventually("a base", async || {
+            let reply = plan(owner, request.clone()).await;
+            (reply.status == 200).then(|| reply.json())
+        })
+        .await
+    };
+
     mock.set_traits(json!({ "page": 1000 })).await;
     mock.configure(owner).await;
+    first_plan_in("s3").await;
+    set(owner, "backup_dir", site.backups.to_str().unwrap()).await;
+    let later_plan = first_plan_in("machines").await;
+    let at = &later_plan["at"];
 
-    // The places save a write in either order, so repeat until the directory was just behind S3.
-    let at = eventually("a later increment in the directory", async || {
-        let written_at_ms = WallTime::now().as_millis();
-        change(owner, "PUT", "/v1/kv/l/k", &written_at_ms.to_string()).await;
-        let moment_ms = async |place: &str| {
-            let request = json!({ "at": "now", "place": place, "buckets": ["l"], "as": "copy" });
-            eventually("an increment", async || {
-                let plan = plan(owner, request.clone()).await.json();
-                time::parse_rfc3339(plan["at"].as_str()?).filter(|ms| *ms > written_at_ms)
-            })
-            .await
-        };
-        let (in_s3_ms, in_directory_ms) = (moment_ms("s3").await, moment_ms("machines").await);
-        (in_s3_ms + 1..in_s3_ms + 2000)
-            .contains(&in_directory_ms)
-            .then(|| time::rfc3339(in_directory_ms))
-    })
-    .await;
-    for increment in site.increments() {
-        std::fs::write(increment, "overwritten").unwrap();
-    }
+    let base = site.backups.join(later_plan["base"].as_str().unwrap());
+    let mut bytes = std::fs::read(&base).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(&base, bytes).unwrap();
     let request = json!({ "at": at, "place": "machines", "buckets": ["l"], "as": "copy" });
     assert_eq!(restore(owner, request).await.status, 422);
 
@@ -424,7 +420,7 @@ async fn a_restore_is_refused_if_a_full_backup_is_newer_than_the_active_chain() 
 
 #[tokio::test]
 async fn increments_that_wait_for_the_clock_raise_an_alarm_and_promise_no_undo() {
-    let site = Site::start().await;
+    let site = Site::start_with_adjustable_clock().await;
     let owner = &site.owner;
     fill(owner).await;
     let at = site.begin_chain().await;

@@ -22,19 +22,24 @@ pub struct Site {
 impl Site {
     /// Starts the node. It makes no backup until `begin_chain`.
     pub async fn start() -> Self {
+        let (dir, node) = files::start().await;
+        Self::of(dir, node).await
+    }
+
+    /// Like `start`, for a test that calls `set_clock_ahead`.
+    pub async fn start_with_adjustable_clock() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let drill_file = dir.path().join("drill");
-        std::fs::write(&drill_file, "").unwrap();
-        let environment = [(DRILL_FILE_VAR, drill_file.to_str().unwrap())];
+        // Only a node that listens for peers polls its drill file.
+        let environment = [
+            (DRILL_FILE_VAR, drill_file.to_str().unwrap()),
+            ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
+        ];
         let node = Node::start_with(&dir.path().join("data"), &[], &environment).await;
-        change(
-            &node.owner(),
-            "PUT",
-            "/v1/buckets/firmware",
-            r#"{"kind":"file"}"#,
-        )
-        .await;
+        Self::of(dir, node).await
+    }
 
+    async fn of(dir: tempfile::TempDir, node: Node) -> Self {
         let backups = dir.path().join("backups");
         std::fs::create_dir(&backups).unwrap();
         set(&node.owner(), "backup_increments", "1s").await;
