@@ -157,8 +157,8 @@ impl Backups {
             " --key KEY_FILE"
         };
         let state = self.control.state();
-        let needs_hold_app_option =
-            state.holds_app_objects(name) && state.any_bucket_writable_by_objects().is_some();
+        let needs_hold_app_option = state.sections.site_app_state.is_suspended
+            || (state.holds_app_objects(name) && state.any_bucket_writable_by_objects().is_some());
         let hold_option = if needs_hold_app_option {
             " --hold-app"
         } else {

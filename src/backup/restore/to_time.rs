@@ -25,6 +25,7 @@ use crate::progress::{Job, JobStep};
 use crate::{Backups, encryption, plan, refusal_error};
 use ringfort_base::time;
 use ringfort_config::age_key;
+use ringfort_proto::control::State;
 use ringfort_proto::control::restore::quoted_list;
 use ringfort_proto::typed_time::Period;
 use ringfort_runtime::caller::Caller;
@@ -99,6 +100,42 @@ impl RestoreToTime {
             _ => Ok(names.into_iter().cloned().map(Some).map(step).collect()),
         }
     }
+
+    /// Refuses to restore several buckets of an app that keeps running. Between two steps the app
+    /// would act on one restored bucket and one current bucket, and the next step would discard a
+    /// part of those writes.
+    fn check_app_sees_one_moment(&self, state: &State) -> Result<(), NodeError> {
+        let is_suspended = self.options.suspends_app || state.sections.site_app_state.is_suspended;
+        let Some(declared_buckets) = state.declared_app_buckets() else {
+            return Ok(());
+        };
+
+        let app_buckets = Vec::from_iter(
+            declared_buckets
+                .all
+                .iter()
+                .filter(|name| self.buckets.contains(name)),
+        );
+        if is_suspended || app_buckets.len() < 2 {
+            return Ok(());
+        }
+        Err(refusal_error(format!(
+            "the app uses {}, and would see one restored before the other; add `--hold-app`, and \
+             run `ringfort app start` afterwards",
+            quoted_list(app_buckets)
+        )))
+    }
+}
+
+/// A chain that has been combined into one unencrypted full backup.
+struct CombinedBackup {
+    file: File,
+    /// The public keys that the chain was encrypted to.
+    public_keys: Vec<String>,
+    /// The options of each step of the restore, already checked against the backup.
+    steps: Vec<RestoreOptions>,
+    /// Notes for the restore's report.
+    notes: Vec<String>,
 }
 
 /// Why a chain cannot be combined.
@@ -175,6 +212,8 @@ impl Backups {
             self.check_restorable(&options).await?;
             options.check_objects_cannot_overwrite(&self.control.state())?;
         }
+        request.check_app_sees_one_moment(&self.control.state())?;
+
         Box::pin(self.find_restore_point(
             request.at_ms,
             &request.origin,
@@ -191,15 +230,25 @@ impl Backups {
         request: RestoreToTime,
         progress_tx: mpsc::Sender<ImportProgress>,
     ) -> Result<RestoreReport, NodeError> {
-        let steps = request.steps()?;
-        let (file, public_keys, notes) =
-            with_keep_alive(self.fetch_and_combine(&request), &progress_tx).await?;
+        let CombinedBackup {
+            file,
+            public_keys,
+            steps,
+            notes,
+        } = with_keep_alive(self.fetch_and_combine(&request), &progress_tx).await?;
         self.control.recheck_access(caller)?;
 
         let mut report = RestoreReport {
             notes,
             ..RestoreReport::default()
         };
+        // Suspend the app before the first bucket is saved for the undo. All buckets are then saved
+        // with the same writes of the app, although at different times.
+        let has_app = self.control.state().sections.app.active_version().is_some();
+        if steps.len() > 1 && request.options.suspends_app && has_app {
+            self.suspend_app(caller, &mut report).await?;
+        }
+
         for options in steps {
             let options = RestoreOptions {
                 key_file_text: None,
@@ -230,12 +279,11 @@ impl Backups {
         Ok(report)
     }
 
-    /// Downloads the chain and combines it into one unencrypted full backup. Returns that file, the
-    /// public keys that the chain was encrypted to, and notes for the report.
+    /// Downloads the chain and combines it into one unencrypted full backup.
     async fn fetch_and_combine(
         self: &Arc<Self>,
         request: &RestoreToTime,
-    ) -> Result<(File, Vec<String>, Vec<String>), NodeError> {
+    ) -> Result<CombinedBackup, NodeError> {
         let point = self.validate_and_find_restore_point(request).await?;
         let key_file = request.options.key_file_text.clone();
         let public_keys = match &key_file {
@@ -298,10 +346,46 @@ impl Backups {
                 return Err(self.report_damaged_file(&point.base, &file).await);
             }
         };
-        for options in request.steps()? {
-            self.check_saved_bucket(options, &headers, at_ms)?;
+
+        let mut notes = point.notes;
+        let steps = self.skip_newer_buckets(request.steps()?, &headers, &mut notes);
+        for options in &steps {
+            self.check_saved_bucket(options.clone(), &headers, at_ms)?;
         }
-        Ok((file, public_keys, point.notes))
+        Ok(CombinedBackup {
+            file,
+            public_keys,
+            steps,
+            notes,
+        })
+    }
+
+    /// Removes the steps of buckets that were created after the restore point, as by the deployment
+    /// that is being undone, and adds a note for each. Removes none if no step would be left.
+    fn skip_newer_buckets(
+        &self,
+        mut steps: Vec<RestoreOptions>,
+        headers: &BTreeMap<String, BucketHeader>,
+        notes: &mut Vec<String>,
+    ) -> Vec<RestoreOptions> {
+        let state = self.control.state();
+        let is_newer = |options: &RestoreOptions| {
+            options
+                .bucket
+                .as_ref()
+                .is_some_and(|name| !headers.contains_key(name) && state.buckets.contains_key(name))
+        };
+        if steps.iter().all(is_newer) {
+            return steps;
+        }
+
+        let skipped_steps = steps.extract_if(.., |options| is_newer(options));
+        for name in skipped_steps.filter_map(|options| options.bucket) {
+            notes.push(format!(
+                "bucket `{name}` did not exist at that time, and stays as it is"
+            ));
+        }
+        steps
     }
 
     /// Returns the error for a damaged file. Also raises an alarm if this cluster made the backup.

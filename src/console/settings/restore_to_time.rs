@@ -63,13 +63,15 @@ pub fn url_before(entry: &EntryView, state: &ControlState) -> Option<String> {
         _ => return None,
     };
     let at = time::rfc3339(time::parse_rfc3339(&entry.at)?.saturating_sub(TIMELINE_MARGIN_MS));
-    (!buckets.is_empty()).then(|| prefilled_url(&at, &buckets))
+    let holds_app = facts.action == Some(AuditAction::Deploy);
+    (!buckets.is_empty()).then(|| prefilled_url(&at, &buckets, holds_app))
 }
 
 /// Returns the URL of this page, prefilled with a time and a comma-separated list of buckets.
-pub fn prefilled_url(at: &str, buckets: &str) -> String {
+pub fn prefilled_url(at: &str, buckets: &str, holds_app: bool) -> String {
+    let hold_parameter = if holds_app { "&hold_app=yes" } else { "" };
     format!(
-        "{PATH}?at={}&buckets={}",
+        "{PATH}?at={}&buckets={}{hold_parameter}",
         show::escaped(at),
         show::escaped(buckets)
     )

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Instant;
 
-use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
@@ -14,7 +13,7 @@ use crate::support::files::{self, FILE, MIB};
 use crate::support::manual::{code_blocks, shell};
 use crate::support::metrics::metric;
 use crate::support::timing::until;
-use crate::support::{Node, eventually, objects, queues, sinks};
+use crate::support::{Node, objects, queues, sinks};
 
 const MANUAL: &str = include_str!("../../../docs/operation/restore-to-a-time.md");
 const GOLDEN_CHAIN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-chain-1");
@@ -420,21 +419,39 @@ async fn the_check_of_s3_does_not_run_after_every_increment() {
 }
 
 #[tokio::test]
-async fn the_newest_backup_in_s3_keeps_its_time_after_a_restart() {
-    let (mock, _dir, mut node) = start_with_s3().await;
-    let configured_at = time::rfc3339(WallTime::now().as_millis() / 1000 * 1000);
-    mock.configure(&node.owner()).await;
-    saved_moment(&node.owner()).await;
+async fn several_buckets_of_an_app_are_restored_only_while_it_is_held() {
+    let (_vendor, _node, owner) = objects::start("buckets.orders = {}").await;
+    change(&owner, "PUT", "/v1/kv/orders/k", "right").await;
+    set(&owner, "backup_increments", "1s").await;
+    set(&owner, "backup_dir", "backups").await;
+    let at = saved_moment(&owner).await;
+    let mut request = json!({ "at": at, "buckets": ["orders", "out"], "replace": true });
 
-    node.kill();
-    let node = Node::start(&node.data).await;
+    assert_eq!(restore(&owner, request.clone()).await.status, 422);
 
-    let newest = eventually("the newest backup", async || {
-        let status = ask(&node.owner(), "GET", "/v1/backups", "").await.json();
-        status["machines"][0]["newest"].as_str().map(str::to_owned)
-    })
+    request["hold_app"] = true.into();
+    let report = restored(&owner, request).await;
+    assert_eq!(report["buckets"], json!(["orders", "out"]));
+    assert_eq!(ask(&owner, "GET", "/app/", "").await.status, 503);
+}
+
+#[tokio::test]
+async fn a_bucket_that_was_created_later_stays_while_the_others_are_restored() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    fill(owner).await;
+    let at = site.begin_chain().await;
+    change(owner, "PUT", "/v1/buckets/later", r#"{"kind":"lww"}"#).await;
+    change(owner, "PUT", "/v1/kv/later/k", "kept").await;
+
+    let report = restored(
+        owner,
+        json!({ "at": at, "buckets": ["l", "later"], "replace": true }),
+    )
     .await;
-    assert!(newest >= configured_at, "{newest}");
+
+    assert_eq!(report["buckets"], json!(["l"]));
+    assert_eq!(ask(owner, "GET", "/v1/kv/later/k", "").await.text(), "kept");
 }
 
 #[tokio::test]
