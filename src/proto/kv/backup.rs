@@ -79,11 +79,12 @@ impl<Dir> Schedule<Dir> {
     }
 
     /// Returns the start times of the backups that exceed `retention_count` now that `new_backup`
-    /// exists. Backups without values go first, then the oldest.
+    /// exists, the newest first.
     ///
     /// Never returns:
     /// - a backup dated after `new_backup`;
-    /// - a backup with values, if `retention_span` needs it or if `new_backup` has no values;
+    /// - a backup that `retention_span` needs;
+    /// - a backup with values, if `new_backup` has none;
     /// - any backup, if the clock seems far ahead (see `PLAUSIBLE_GAP_MAX`).
     pub fn backups_to_delete(
         &self,
@@ -125,14 +126,23 @@ impl<Dir> Schedule<Dir> {
             .max()
             .unwrap_or(0);
 
-        backups.retain(|old| new_backup.has_values || !old.has_values);
-        backups.sort_by_key(|old| Reverse((old.has_values, old.started_at_ms)));
-        backups
-            .iter()
-            .skip(self.retention_count.saturating_sub(1))
-            .filter(|old| !old.has_values || old.started_at_ms < oldest_needed_ms)
-            .map(|old| old.started_at_ms)
-            .collect()
+        // An empty backup expires only with age, because its increments may have values. It does
+        // not count against a backup with values.
+        backups.sort_by_key(|old| Reverse(old.started_at_ms));
+        let mut expired_times = Vec::new();
+        let mut newer_with_values_count = 0;
+        for (newer_count, old) in backups.iter().enumerate() {
+            let is_surplus = if old.has_values {
+                new_backup.has_values && newer_with_values_count + 1 >= self.retention_count
+            } else {
+                newer_count + 1 >= self.retention_count
+            };
+            if is_surplus && old.started_at_ms < oldest_needed_ms {
+                expired_times.push(old.started_at_ms);
+            }
+            newer_with_values_count += usize::from(old.has_values);
+        }
+        expired_times
     }
 
     /// Whether a backup has been missed since `last_success_ms`. A backup counts as missed after
@@ -235,6 +245,27 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_backup_within_the_retention_span_stays_for_its_increments() {
+        const DAY_MS: u64 = 86_400_000;
+        let schedule = Schedule {
+            dir: "/b",
+            interval: Duration::from_millis(DAY_MS),
+            retention_count: 1,
+            retention_span: Duration::from_millis(2 * DAY_MS),
+        };
+        let backup = |day, has_values| SavedBackup {
+            started_at_ms: day * DAY_MS,
+            has_values,
+        };
+
+        let old_backups = Vec::from_iter((10..14).map(|day| backup(day, false)));
+        assert_eq!(
+            schedule.backups_to_delete(old_backups, backup(14, true)),
+            [11 * DAY_MS, 10 * DAY_MS]
+        );
+    }
+
+    #[test]
     fn neither_an_empty_nor_a_misdated_backup_displaces_a_good_backup() {
         const DAY_MS: u64 = 86_400_000;
         let schedule = Schedule {
@@ -276,10 +307,10 @@ mod tests {
         );
         assert_eq!(
             schedule.backups_to_delete(
-                vec![backup_with_values(11), empty_backup(12)],
+                vec![backup_with_values(10), empty_backup(11), empty_backup(12)],
                 backup_with_values(13)
             ),
-            [12 * DAY_MS]
+            [11 * DAY_MS]
         );
         for misdated_backup in [backup_with_values(1), backup_with_values(400)] {
             assert!(
