@@ -98,6 +98,10 @@ pub struct RestoreToTimeRequest {
     /// empty and all backups come from one other cluster, the default is that cluster.
     #[serde(default)]
     pub cluster: Option<String>,
+    /// Use only the chain of this full backup. Send a plan's `base` and `at` to get exactly the
+    /// planned restore point.
+    #[serde(default)]
+    pub base: Option<String>,
     /// Let the restored cluster take over from the original at once. By default, the restored
     /// cluster is a copy, which contacts no external server until an admin promotes it.
     #[serde(default)]
@@ -128,6 +132,7 @@ async fn read_request(
         origin: BackupSelector {
             place: request.place,
             cluster: request.cluster,
+            base: request.base,
         },
         buckets: request.buckets,
         options: RestoreOptions {

@@ -173,6 +173,8 @@ struct Candidate<'b> {
 pub struct BackupSelector {
     pub place: Option<BackupPlace>,
     pub cluster: Option<String>,
+    /// Use only the chain of the base with this name.
+    pub base: Option<String>,
 }
 
 impl Base {
@@ -566,6 +568,11 @@ impl Backups {
         let cluster = self.choose_cluster(clusters, selector, is_whole_restore)?;
         let has_other_clusters = groups.keys().any(|(other, _)| *other != cluster);
         groups.retain(|(group_cluster, _), _| *group_cluster == cluster);
+        if let Some(name) = &selector.base {
+            for bases in groups.values_mut() {
+                bases.retain(|base| base.file.name == *name);
+            }
+        }
 
         let mut candidates = Vec::new();
         let mut chainless_bases = Vec::new();

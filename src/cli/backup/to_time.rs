@@ -41,6 +41,7 @@ pub(super) async fn restore(
         replace: arguments.replace,
         place: arguments.from,
         cluster: arguments.cluster.clone(),
+        base: None,
         promote: arguments.promote,
         excluded_buckets: RestoreOptions::parse_bucket_names(&arguments.without.join(",")),
         hold_app: arguments.hold_app,
@@ -73,6 +74,7 @@ pub(super) async fn restore(
         at: plan.at,
         place: Some(plan.place),
         cluster: Some(plan.cluster),
+        base: Some(plan.base),
         key_file_text,
         ..request
     };

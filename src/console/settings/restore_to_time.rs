@@ -105,6 +105,7 @@ fn parse_request(node: &Node, form: &Form) -> Result<Option<RestoreToTime>, Prob
                         .map_err(|reason| form::field_error("source", reason))?,
                 ),
                 cluster: Some(cluster.to_owned()),
+                base: form.non_empty("base").map(str::to_owned),
             }
         }
     };

@@ -541,3 +541,36 @@ async fn an_interrupted_restore_of_a_lost_site_resumes_with_the_same_request() {
 
     assert_eq!(values(&successor.owner(), "empty").await.len(), ROWS);
 }
+
+#[tokio::test]
+async fn the_command_restores_the_planned_moment_after_the_clock_was_behind() {
+    let site = Site::start_with_adjustable_clock().await;
+    let owner = &site.owner;
+    fill(owner).await;
+    site.begin_chain().await;
+    let current_s = async || metric(owner, "ringfort_backup_current_timestamp_seconds").await;
+    let now_s = WallTime::now().as_millis() / 1000;
+
+    site.set_clock_ahead(-600);
+    until("a chain with the wrong time", async || {
+        (1..now_s - 300).contains(&current_s().await)
+    })
+    .await;
+    site.set_clock_ahead(0);
+    until("an increment with the right time", async || {
+        current_s().await >= now_s
+    })
+    .await;
+
+    let request = json!({ "at": "now", "buckets": ["l"], "as": "copy" });
+    let planned_at = plan(owner, request).await.json()["at"].take();
+    let report = shell(
+        &site.node,
+        "ringfort restore --at now --bucket l --as copy --json 2>/dev/null",
+        0,
+    );
+    assert_eq!(
+        serde_json::from_str::<Value>(&report).unwrap()["made"],
+        planned_at
+    );
+}

@@ -58,7 +58,7 @@ impl Site {
     }
 
     /// Moves the node's clock ahead of the real time.
-    pub fn set_clock_ahead(&self, seconds: u64) {
+    pub fn set_clock_ahead(&self, seconds: i64) {
         std::fs::write(self.dir.path().join("drill"), format!("clock={seconds}")).unwrap();
     }
 
