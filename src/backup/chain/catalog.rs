@@ -553,6 +553,7 @@ impl Backups {
     /// Finds the newest moment at or before `at_ms`. Rather than restore older data than the caller
     /// expects, it fails in these cases:
     /// - An increment that the moment builds on is missing.
+    /// - A later chain had saved `at_ms`, and its base is missing.
     /// - A full backup without a chain lies between the end of the moment's chain and `at_ms`.
     pub(crate) async fn find_restore_point(
         &self,
@@ -619,6 +620,13 @@ impl Backups {
             )));
         }
 
+        // An unlisted base proves nothing if a machine did not respond, or if `selector` hid it.
+        if notes.is_empty() && selector.base.is_none() {
+            let is_listed =
+                |name: &str| groups.values().flatten().any(|base| base.file.name == name);
+            self.check_no_later_chain_is_lost(&best, at_ms, &state, is_listed)?;
+        }
+
         Ok(RestorePoint {
             files: best
                 .files
@@ -627,6 +635,28 @@ impl Backups {
             at_ms: best.moment_ms,
             notes,
         })
+    }
+
+    /// Fails if the history shows that another chain in the same place had saved `at_ms` after
+    /// `best` ended, and the base of that chain is no longer listed.
+    fn check_no_later_chain_is_lost(
+        &self,
+        best: &Candidate<'_>,
+        at_ms: u64,
+        state: &State,
+        is_listed: impl Fn(&str) -> bool,
+    ) -> Result<(), NodeError> {
+        let history = self.history_of(best.base, state);
+        let is_later = |name: &str| backup::parse_start_ms(name) > Some(best.base.file_name_ms());
+        match history.and_then(|history| history.chain_at(at_ms)) {
+            Some(name) if !is_listed(name) && is_later(name) => Err(refusal_error(format!(
+                "the full backup {name} {} is missing or unreadable; the last moment before its \
+                 chain is {}, so give that time to restore it",
+                best.base.place().phrase(),
+                time::rfc3339(best.moment_ms)
+            ))),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Finds the newest moment at or before `at_ms` in the chains of `bases`, which must be in one

@@ -574,3 +574,26 @@ async fn the_command_restores_the_planned_moment_after_the_clock_was_behind() {
         planned_at
     );
 }
+
+#[tokio::test]
+async fn a_time_whose_base_is_lost_is_not_restored_from_the_chain_before() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    fill(owner).await;
+    site.begin_chain().await;
+    let mut request = json!({ "at": "now", "buckets": ["l"], "as": "copy" });
+    let first_base = plan(owner, request.clone()).await.json()["base"].take();
+    set(owner, "backup_without", "s").await;
+    let second_base = eventually("a second chain", async || {
+        let base = plan(owner, request.clone()).await.json()["base"].take();
+        (base.is_string() && base != first_base).then_some(base)
+    })
+    .await;
+    change(owner, "PUT", "/v1/kv/l/k", "only in the second chain").await;
+    request["at"] = saved_moment(owner).await.into();
+
+    std::fs::remove_file(site.backups.join(second_base.as_str().unwrap())).unwrap();
+
+    let refusal = plan(owner, request).await;
+    assert_eq!(refusal.status, 422, "{refusal:?}");
+}

@@ -174,6 +174,18 @@ impl ChainHistory {
         })
     }
 
+    /// The name of the base whose chain had saved the most by `at_ms`. If several chains had saved
+    /// that time, as while a new base was written, the oldest is returned.
+    pub fn chain_at(&self, at_ms: u64) -> Option<&str> {
+        let clock_epoch = self.epoch_at(at_ms)?;
+        self.segments
+            .iter()
+            .filter(|segment| segment.clock_epoch == clock_epoch && segment.from_ms <= at_ms)
+            .rev()
+            .max_by_key(|segment| segment.until_ms.min(at_ms))
+            .map(|segment| &*segment.base_name)
+    }
+
     /// Returns the holes in chronological order. A restore is possible to either bound of a hole,
     /// but not to a time between them. A hole that is still open has the end `u64::MAX`.
     ///
