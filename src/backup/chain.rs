@@ -66,9 +66,6 @@ struct DestinationState {
     /// Whether the settings have changed since this node last began a chain successfully. A chain
     /// that ends for this reason has not failed, so its replacement starts no backoff.
     has_new_settings: bool,
-    /// Whether this node has stored a base. The cluster's list of backups may not show that base
-    /// yet.
-    has_stored_base: bool,
 }
 
 impl DestinationState {
@@ -186,14 +183,10 @@ impl Backups {
         // Require an earlier backup, so that a cluster's first backup is never made ahead of
         // schedule.
         let settings_digest = self.chain_settings_digest(destination);
-        let has_stored_base = self
-            .chains
-            .by_destination
-            .lock()
-            .get(&destination)
-            .is_some_and(|it| it.has_stored_base);
+        let history = state.sections.backup_histories.get(&destination);
+        let has_had_chain = history.is_some_and(|history| !history.is_empty());
         let may_start = settings_digest.is_some()
-            && (has_stored_base || self.coverage.newest_backup_ms().is_some())
+            && (has_had_chain || self.coverage.newest_backup_ms().is_some())
             && !is_base_running
             && !lacks_space;
         let active_chain = chains.active(destination);
@@ -389,10 +382,8 @@ impl Backups {
             ..
         } = new_chain;
         let destination = chain.destination;
-        let had_new_settings = self.update_local_state(destination, |it| {
-            it.has_stored_base = true;
-            std::mem::take(&mut it.has_new_settings)
-        });
+        let had_new_settings =
+            self.update_local_state(destination, |it| std::mem::take(&mut it.has_new_settings));
         chain.tip = Some(Tip {
             base_name,
             base_bytes,

@@ -107,6 +107,11 @@ impl ChainHistory {
         self.damage.retain(|damage| damage.base_name != base_name);
     }
 
+    /// Whether no chain has ever completed its base.
+    pub fn is_empty(&self) -> bool {
+        self.segments.is_empty()
+    }
+
     pub fn damage_of(&self, base_name: &str) -> Option<&Damage> {
         self.damage
             .iter()
