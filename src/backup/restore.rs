@@ -481,7 +481,7 @@ impl Restore {
 
         lock.wait_until_replaced_bucket_closed().await?;
         if let Some(name) = &lock.replaced_bucket {
-            backups.save_before_replacing(name, report).await;
+            backups.save_before_replacing(caller, name, report).await?;
         }
 
         // Two steps must come before any setting, task or value is restored:

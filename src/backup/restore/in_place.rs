@@ -8,12 +8,14 @@ use super::{Restore, RestoreOptions, RestoreReport};
 use crate::format::BucketHeader;
 use crate::{Backups, refusal_error};
 use ringfort_base::{message, time};
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::orphans::is_recovered_bucket;
 use ringfort_proto::control::replace::staging_bucket_name;
 use ringfort_proto::control::{Bucket, State};
 use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::index::INDEXES_MAX;
+use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 /// How far the staging bucket's timestamp floor (the lower bound for new writes) lies above the
@@ -134,22 +136,34 @@ impl Backups {
     ///
     /// If saving fails, the report says so and the restore continues, because the bucket may be
     /// unreadable.
-    pub(super) async fn save_before_replacing(&self, name: &str, report: &mut RestoreReport) {
+    pub(super) async fn save_before_replacing(
+        &self,
+        caller: &Caller,
+        name: &str,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
         if self.excluded_buckets().contains(name) {
-            return;
+            return Ok(());
         }
 
         let at = match self.save_increment_now().await {
             Ok(Some(at_ms)) => time::rfc3339(at_ms),
-            Ok(None) => return,
+            Ok(None) => return Ok(()),
             Err(error) => {
                 report.notes.push(format!(
                     "the last writes to `{name}` before this restore are in no increment: {}",
                     message::cause(&error)
                 ));
-                return;
+                return Ok(());
             }
         };
+
+        // An interrupted restore sends no report, and a second attempt would save the content that
+        // the first has already restored.
+        let audit_text = format!("saves bucket `{name}` as of {at}, to undo its restore");
+        self.control
+            .record_audit(caller, AuditAction::Inspect, audit_text)
+            .await?;
 
         let key_option = if self.configuration.current().backup_keys.is_empty() {
             ""
@@ -169,6 +183,7 @@ impl Backups {
             "to undo this, run `ringfort restore --at {at} --bucket {name} --replace{hold_option}{key_option}`"
         ));
         report.undo_times.insert(name.to_owned(), at);
+        Ok(())
     }
 }
 

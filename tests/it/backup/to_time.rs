@@ -166,6 +166,10 @@ async fn the_manual_undoes_an_import_and_then_the_restore() {
         .split('`')
         .find(|part| part.starts_with("ringfort restore --at"))
         .unwrap();
+    let undo_time = undo.split(' ').nth(3).unwrap();
+    let audit = shell(&site.node, "ringfort audit", 0);
+    assert!(audit.contains(&format!("as of {undo_time}")), "{audit}");
+
     shell(&site.node, undo, 0);
     assert_eq!(values(owner, "prices").await, wrong);
 }
