@@ -273,7 +273,7 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
                 (location, created_at, units::size(size_bytes), name)
             },
         );
-    } else if s3_backups.is_ok() && spans.is_empty() {
+    } else if s3_backups.is_ok() && spans.is_empty() && unresponsive_machines.is_empty() {
         output::note(
             "no backups were found; to find those of a lost cluster, set `backup_dir` or the S3 settings",
         );

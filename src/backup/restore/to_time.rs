@@ -210,7 +210,12 @@ impl Backups {
     ) -> Result<RestorePoint, NodeError> {
         for options in request.steps()? {
             self.check_restorable(&options).await?;
-            options.check_objects_cannot_overwrite(&self.control.state())?;
+
+            let state = self.control.state();
+            options.check_objects_cannot_overwrite(&state)?;
+            if let (_, Some(replaced_bucket)) = options.redirect_to_staging(&state) {
+                state.check_not_linked(&replaced_bucket)?;
+            }
         }
         request.check_app_sees_one_moment(&self.control.state())?;
 

@@ -58,7 +58,15 @@ pub fn url_before(entry: &EntryView, state: &ControlState) -> Option<String> {
             target.name.clone()
         }
         (AuditAction::Deploy, _) => {
-            Vec::from_iter(state.declared_app_buckets()?.all.iter().cloned()).join(", ")
+            let excluded_setting = state.sections.settings.get("backup_without");
+            let excluded_buckets = RestoreOptions::parse_bucket_names(
+                excluded_setting.map_or("", |names| names.reveal()),
+            );
+            let saved_buckets = state
+                .declared_app_buckets()?
+                .all
+                .difference(&excluded_buckets);
+            Vec::from_iter(saved_buckets.cloned()).join(", ")
         }
         _ => return None,
     };
