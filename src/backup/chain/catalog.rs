@@ -556,7 +556,7 @@ impl Backups {
     /// - A later chain had saved `at_ms`, and its base is missing.
     /// - A full backup without a chain lies between the end of the moment's chain and `at_ms`.
     pub(crate) async fn find_restore_point(
-        &self,
+        self: &Arc<Self>,
         at_ms: u64,
         selector: &BackupSelector,
         is_whole_restore: bool,
@@ -565,6 +565,10 @@ impl Backups {
         // between would appear to be missing.
         let state = self.control.state();
         let (mut groups, notes) = self.all_bases(selector.place).await;
+        let listed_bases = Vec::from_iter(groups.values().flatten().cloned());
+        let is_complete = notes.is_empty() && selector.place.is_none();
+        Box::pin(self.check_active_chains_for_gaps(&state, &listed_bases, is_complete)).await?;
+
         let clusters = groups.keys().map(|(cluster, _)| cluster).collect();
         let cluster = self.choose_cluster(clusters, selector, is_whole_restore)?;
         let has_other_clusters = groups.keys().any(|(other, _)| *other != cluster);
@@ -622,8 +626,7 @@ impl Backups {
 
         // An unlisted base proves nothing if a machine did not respond, or if `selector` hid it.
         if notes.is_empty() && selector.base.is_none() {
-            let is_listed =
-                |name: &str| groups.values().flatten().any(|base| base.file.name == name);
+            let is_listed = |name: &str| listed_bases.iter().any(|base| base.file.name == name);
             self.check_no_later_chain_is_lost(&best, at_ms, &state, is_listed)?;
         }
 

@@ -238,6 +238,28 @@ impl Backups {
         Ok(())
     }
 
+    /// Checks that the active chains have all their files, without reading them. A restore calls
+    /// this first, because it can be undone only through such a chain.
+    ///
+    /// `bases` must be listed after `state` was read. `is_complete` tells whether they are all the
+    /// bases that exist.
+    pub(super) async fn check_active_chains_for_gaps(
+        self: &Arc<Self>,
+        state: &State,
+        bases: &[Base],
+        is_complete: bool,
+    ) -> Result<(), NodeError> {
+        for destination in [Destination::Directory, Destination::S3] {
+            if let Some((_, _, tip)) = state.sections.backup_chains.active(destination)
+                && (is_complete || bases.iter().any(|base| base.file.name == tip.base_name))
+            {
+                self.check_active_chain(bases, destination, tip, u64::MAX)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
     async fn check_active_chain(
         self: &Arc<Self>,
         bases: &[Base],

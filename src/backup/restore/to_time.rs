@@ -168,8 +168,11 @@ impl Backups {
         })
     }
 
-    /// Checks the request, and finds the restore point that it would use. Changes nothing.
-    pub async fn plan_restore(&self, request: &RestoreToTime) -> Result<RestorePlan, NodeError> {
+    /// Checks the request, and finds the restore point that it would use. Changes no data.
+    pub async fn plan_restore(
+        self: &Arc<Self>,
+        request: &RestoreToTime,
+    ) -> Result<RestorePlan, NodeError> {
         let point = self.validate_and_find_restore_point(request).await?;
 
         let state = self.control.state();
@@ -205,7 +208,7 @@ impl Backups {
     }
 
     async fn validate_and_find_restore_point(
-        &self,
+        self: &Arc<Self>,
         request: &RestoreToTime,
     ) -> Result<RestorePoint, NodeError> {
         for options in request.steps()? {

@@ -597,3 +597,24 @@ async fn a_time_whose_base_is_lost_is_not_restored_from_the_chain_before() {
     let refusal = plan(owner, request).await;
     assert_eq!(refusal.status, 422, "{refusal:?}");
 }
+
+#[tokio::test]
+async fn a_plan_finds_a_gap_in_the_chain_that_would_save_the_undo() {
+    let site = Site::start().await;
+    let owner = &site.owner;
+    set(owner, "backup_increments", "1h").await;
+    fill(owner).await;
+    set(owner, "backup_dir", site.backups.to_str().unwrap()).await;
+    let current_s = async || metric(owner, "ringfort_backup_current_timestamp_seconds").await;
+    until("the base", async || current_s().await > 0).await;
+    let mut request = json!({ "at": "now", "buckets": ["l"], "replace": true });
+    request["at"] = plan(owner, request.clone()).await.json()["at"].take();
+
+    // With this interval, only a restore causes increments, and no regular check is due.
+    change(owner, "PUT", "/v1/kv/l/k", "1").await;
+    restored(owner, request.clone()).await;
+    std::fs::remove_file(&site.increments()[0]).unwrap();
+    assert_eq!(plan(owner, request).await.status, 200);
+
+    until_alarm(owner, "backup_damaged", true).await;
+}
