@@ -42,6 +42,9 @@ const MISSING_CHAIN_TOLERANCE: Duration = Duration::from_mins(10);
 /// How long a restore waits for the increment that it requests before replacing a bucket. That
 /// increment allows the restore to be undone.
 const REQUESTED_INCREMENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Replaces `REQUESTED_INCREMENT_TIMEOUT` if the chains are known to fail. The bucket is closed
+/// meanwhile, so a long wait would only prolong the outage.
+const FAILING_INCREMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's in-memory state for the chains. The replicated part is in the control state.
 #[derive(Default)]
@@ -483,6 +486,10 @@ impl Backups {
     /// Whether an increment could back up the bucket now: the bucket is not excluded from backups,
     /// and some chain can be extended.
     pub(crate) fn can_back_up_bucket_now(&self, name: &str) -> bool {
+        self.can_extend_any_chain() && !self.excluded_buckets().contains(name)
+    }
+
+    fn can_extend_any_chain(&self) -> bool {
         let state = self.control.state();
         let can_advance = |destination| {
             let active_chain = state.sections.backup_chains.active(destination);
@@ -496,7 +503,6 @@ impl Backups {
         [Destination::Directory, Destination::S3]
             .into_iter()
             .any(can_advance)
-            && !self.excluded_buckets().contains(name)
     }
 
     /// Makes the next increments due at once, without waiting for them.
@@ -528,7 +534,12 @@ impl Backups {
             .await?;
 
         let request_count = self.control.state().sections.backup_chains.request_count;
-        let deadline = MonotonicTime::now() + REQUESTED_INCREMENT_TIMEOUT;
+        let timeout = if self.can_extend_any_chain() {
+            REQUESTED_INCREMENT_TIMEOUT
+        } else {
+            FAILING_INCREMENT_TIMEOUT
+        };
+        let deadline = MonotonicTime::now() + timeout;
         loop {
             let view = self.control.view();
             let mut chains = view.state.sections.backup_chains.by_id.values();
