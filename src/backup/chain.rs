@@ -80,13 +80,21 @@ impl DestinationState {
 
     /// Why the destination has no chain, if that deserves an alarm.
     fn missing_chain_reason(&self) -> Option<String> {
-        if self.failure.is_some() {
-            return self.failure.clone();
-        }
+        let delay = self.replacement_delay();
+        let is_late = self
+            .base_needed_since
+            .is_some_and(|since| since.elapsed() > MISSING_CHAIN_TOLERANCE);
 
-        let needed_for = self.base_needed_since?.elapsed();
-        let is_late = needed_for > MISSING_CHAIN_TOLERANCE || !self.replacement_delay().is_zero();
-        is_late.then(|| "they wait for the next full backup".to_owned())
+        if self.failure.is_some() {
+            self.failure.clone()
+        } else if self.base_needed_since.is_some() && !delay.is_zero() {
+            Some(format!(
+                "the last chains failed too, so the next full backup waits {} more minutes",
+                delay.as_secs().div_ceil(60)
+            ))
+        } else {
+            is_late.then(|| "they wait for the next full backup".to_owned())
+        }
     }
 }
 

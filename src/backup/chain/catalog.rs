@@ -60,6 +60,13 @@ impl BackupPlace {
         }
     }
 
+    pub(crate) fn of(destination: Destination) -> Self {
+        match destination {
+            Destination::Directory => Self::Machines,
+            Destination::S3 => Self::S3,
+        }
+    }
+
     pub(crate) fn destination(self) -> Destination {
         match self {
             Self::Machines => Destination::Directory,

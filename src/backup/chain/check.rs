@@ -5,6 +5,7 @@
 //! New files are verified soon after they are written. All files are verified again once per backup
 //! interval. In S3, where downloads cost money, that happens only every seventh interval.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use super::catalog::{BackupPlace, Base, ChainFault, ChainFile};
 use crate::Backups;
 use crate::digest::FileDigest;
-use ringfort_base::time;
+use ringfort_base::{sort, time};
 use ringfort_proto::control::State;
 use ringfort_proto::control::chains::history::Damage;
 use ringfort_proto::control::chains::{ChainCommand, Destination, Tip};
@@ -43,15 +44,19 @@ struct DestinationProgress {
 }
 
 impl Backups {
-    /// Describes the most recently found damage. `None` if none was found within `ALARM_DURATION`.
+    /// Describes the damage that was found within `ALARM_DURATION`, the newest first.
     pub(crate) fn recent_damage(&self) -> Option<String> {
+        const DESCRIPTIONS_MAX: usize = 3;
+
         let state = self.control.state();
         let histories = state.sections.backup_histories.values();
-        let damage = histories
-            .flat_map(|history| &history.damage)
-            .max_by_key(|recorded| recorded.found_at_ms)?;
+        let mut damage = Vec::from_iter(histories.flat_map(|history| &history.damage));
+        damage.retain(|recorded| self.is_recent(recorded));
+        sort::by_key(&mut damage, |recorded| Reverse(recorded.found_at_ms));
 
-        self.is_recent(damage).then(|| damage.description.clone())
+        let newest_damage = damage.iter().take(DESCRIPTIONS_MAX);
+        let descriptions = Vec::from_iter(newest_damage.map(|recorded| &*recorded.description));
+        (!descriptions.is_empty()).then(|| descriptions.join("; "))
     }
 
     fn is_recent(&self, damage: &Damage) -> bool {
@@ -292,8 +297,9 @@ impl Backups {
             .filter_map(|chain| chain.tip.as_ref());
         if !has_chain && tips.any(|active_tip| active_tip.base_name == tip.base_name) {
             let description = format!(
-                "{} or the folder of its increments is missing or unreadable",
-                tip.base_name
+                "{} {} or the folder of its increments is missing or unreadable",
+                tip.base_name,
+                BackupPlace::of(destination).phrase()
             );
             let fault = ChainFault {
                 intact_until_ms: 0,
@@ -415,7 +421,7 @@ impl Worker<CheckProgress> for Backups {
                 .or_insert_with(|| DestinationProgress {
                     verified_until_ms: now_ms.saturating_sub(time::millis(round_interval)),
                     base_name: None,
-                    last_round_ms: now_ms,
+                    last_round_ms: now_ms.saturating_sub(time::millis(round_interval)),
                 });
 
             // Check whether a round is due, because the worker also wakes between rounds. Every

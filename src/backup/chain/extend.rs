@@ -151,6 +151,15 @@ impl Backups {
                 };
                 self.clear_chain_failure(chain.destination);
             }
+            // The chain was ended meanwhile, as for damage. That is no failure of this attempt.
+            Err(_)
+                if !self
+                    .control
+                    .state()
+                    .sections
+                    .backup_chains
+                    .by_id
+                    .contains_key(&id) => {}
             Err(error) => {
                 let delay_ms = doubled_ms(
                     RETRY_DELAY_MS,
