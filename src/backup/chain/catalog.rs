@@ -605,18 +605,24 @@ impl Backups {
         };
         let Some(best) = candidates.into_iter().rev().max_by_key(rank) else {
             let details: String = notes.iter().map(|note| format!("; {note}")).collect();
+            let problem = if groups.is_empty() {
+                format!("no backups of cluster {cluster} were found")
+            } else {
+                format!(
+                    "no backup with increments reaches back to {}",
+                    time::rfc3339(at_ms)
+                )
+            };
             let advice = if state.level() < FormatLevel::FOUR {
                 "increments begin at format level 4 (`ringfort update raise`)"
-            } else if has_other_clusters && selector.cluster.is_some() {
-                "`ringfort backups` shows the times that can be restored, with the full id of each cluster"
-            } else if has_other_clusters {
+            } else if has_other_clusters && selector.cluster.is_none() {
                 "`ringfort backups` shows the times that can be restored; those of another cluster need `--cluster`"
             } else {
                 "`ringfort backups` shows the times that can be restored"
             };
-            let at = time::rfc3339(at_ms);
-            let why = format!("no backup with increments reaches back to {at}{details}; {advice}");
-            return Err(Reason::NotFound.because(why).into());
+            return Err(Reason::NotFound
+                .because(format!("{problem}{details}; {advice}"))
+                .into());
         };
 
         let covered_until_ms = best.moment_ms.max(best.current_at_ms);

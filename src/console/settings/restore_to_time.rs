@@ -35,6 +35,8 @@ struct RestoreToTimePage {
     page: Page,
     /// The periods of time to which the cluster can be restored.
     spans: Vec<RestorableSpan>,
+    /// One span of each place and cluster, for the choice of the backups to use.
+    sources: Vec<RestorableSpan>,
     form: Form,
     plan: Option<RestorePlan>,
     /// Why the cluster cannot be restored as the form requests.
@@ -88,15 +90,18 @@ pub fn prefilled_url(at: &str, buckets: &str, holds_app: bool) -> String {
 /// Parses the form that previews a restore, or the form that starts it. Returns `None` if no time
 /// was entered.
 fn parse_request(node: &Node, form: &Form) -> Result<Option<RestoreToTime>, Problem> {
-    let Some(time_text) = form.non_empty("at") else {
-        return Ok(None);
-    };
     // A time without an offset is read as UTC, as the hint below the form field states.
-    let at = form.period("at").ok().flatten().map_or_else(
-        || time_text.to_owned(),
-        |period| time::rfc3339(period.first_ms),
-    );
-    let at_ms = node.backups.parse_restore_time(&at)?;
+    let at_ms = match form.period("at") {
+        Ok(Some(period)) => node
+            .backups
+            .parse_restore_time(&time::rfc3339(period.first_ms))?,
+        Ok(None) => return Ok(None),
+        // The text may still be `now`, or an age such as `10m`.
+        Err(not_a_time) => node
+            .backups
+            .parse_restore_time(form.text("at"))
+            .or(Err(not_a_time))?,
+    };
 
     // The `source` field selects the backup to restore from, in the format `PLACE/CLUSTER`.
     let origin = match form
@@ -148,9 +153,13 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     };
     let (plan, spans) = tokio::join!(plan, Box::pin(node.backups.restorable_spans()));
 
+    let mut sources = spans.spans.clone();
+    sources.dedup_by(|one, other| (one.place, &one.cluster) == (other.place, &other.cluster));
+
     page::render(&RestoreToTimePage {
         page: Page::new(&node, &context, Section::Settings, "Backups"),
         spans: spans.spans,
+        sources,
         refusal: plan
             .as_ref()
             .err()
