@@ -20,7 +20,7 @@ pub mod holders;
 
 use tokio::sync::watch;
 
-use crate::history::counters::CounterReader;
+use crate::counters::CounterReader;
 use crate::logs;
 use crate::logs::Logs;
 use ringfort_base::codec::Blob;

@@ -18,7 +18,6 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 pub mod availability;
-pub mod counters;
 pub mod series;
 pub mod trends;
 

@@ -9,6 +9,7 @@ pub mod blackbox;
 pub mod bundle;
 // Lists the network addresses that the machines may connect to.
 pub mod contacts;
+pub mod counters;
 pub mod crashes;
 pub mod doctor;
 pub mod event_watcher;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::blackbox::{BlackBox, REPLICATED_LOGS};
-use crate::history::counters::Counters;
+use crate::counters::Counters;
 use crate::latency::percentile_us;
 use crate::logs;
 use ringfort_base::id::NodeId;

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::counters::{CounterReader, Counters};
 use crate::history::HistoryFile;
-use crate::history::counters::{CounterReader, Counters};
 use crate::latency::percentile_us;
 use ringfort_base::busy::CpuLoad;
 use ringfort_base::limits::METRICS_SAMPLE_INTERVAL;
