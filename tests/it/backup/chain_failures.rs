@@ -1,5 +1,7 @@
 //! Backup chains under damaged files, wrong clocks, full disks and failed machines.
 
+use std::ops::Range;
+
 use hyper::Method;
 use ringfort::base::time::{self, WallTime};
 use ringfort::runtime::drill::DRILL_FILE_VAR;
@@ -547,20 +549,27 @@ async fn the_command_restores_the_planned_moment_after_the_clock_was_behind() {
     let site = Site::start_with_adjustable_clock().await;
     let owner = &site.owner;
     fill(owner).await;
-    site.begin_chain().await;
-    let current_s = async || metric(owner, "ringfort_backup_current_timestamp_seconds").await;
     let now_s = WallTime::now().as_millis() / 1000;
+    let until_chain_is_dated = async |seconds: Range<u64>| {
+        until("an increment with that time", async || {
+            seconds.contains(&metric(owner, "ringfort_backup_current_timestamp_seconds").await)
+        })
+        .await
+    };
 
-    site.set_clock_ahead(-600);
-    until("a chain with the wrong time", async || {
-        (1..now_s - 300).contains(&current_s().await)
-    })
-    .await;
-    site.set_clock_ahead(0);
-    until("an increment with the right time", async || {
-        current_s().await >= now_s
-    })
-    .await;
+    // The first round gives the first chain a past, which the second chain then overlaps.
+    for _ in 0..2 {
+        site.set_clock_ahead(-600);
+        until("the wrong clock", async || {
+            let plan = plan(owner, json!({ "at": time::rfc3339(now_s * 1000) })).await;
+            plan.json()["code"] == "out_of_range"
+        })
+        .await;
+        set(owner, "backup_dir", site.backups.to_str().unwrap()).await;
+        until_chain_is_dated(1..now_s - 300).await;
+        site.set_clock_ahead(0);
+        until_chain_is_dated(now_s..u64::MAX).await;
+    }
 
     let request = json!({ "at": "now", "buckets": ["l"], "as": "copy" });
     let planned_at = plan(owner, request).await.json()["at"].take();
