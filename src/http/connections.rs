@@ -305,8 +305,10 @@ impl ConnectionTable {
 
     /// Waits until all connections have closed.
     pub async fn wait_until_empty(&self) {
-        let permit_count = u32::try_from(self.0.total_limit).unwrap_or(u32::MAX);
-        let _all_permits = self.0.connection_permits.acquire_many(permit_count).await;
+        // Acquiring all permits would make every free one count as an open connection.
+        while self.0.connection_permits.available_permits() < self.0.total_limit {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
     }
 }
 
@@ -339,6 +341,19 @@ mod tests {
                 "{loopback_address}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn waiting_for_the_last_connection_does_not_inflate_the_count() {
+        let table = ConnectionTable::new(super::ConnectionLimits::with_total(100));
+        let slot = table.admit(address("192.0.2.1")).await.unwrap();
+        let mut waiting = std::pin::pin!(table.wait_until_empty());
+
+        assert!(futures_util::FutureExt::now_or_never(&mut waiting).is_none());
+        assert_eq!(table.0.connection_permits.available_permits(), 99);
+
+        drop(slot);
+        waiting.await;
     }
 
     #[tokio::test]
