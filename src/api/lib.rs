@@ -55,6 +55,7 @@ pub mod shared;
 pub mod sinks;
 mod site;
 pub mod sources;
+pub mod standby;
 pub mod status;
 pub mod tasks;
 pub mod timeline;

@@ -47,6 +47,9 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Nodes {
     pub nodes: Vec<DeviceNode>,
+    /// The URLs of the standby site, if there is one. Try them when none of `nodes` serves.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub standby: Vec<String>,
 }
 
 /// Lists the nodes for the calling device. Each device gets its own order, so the response is
@@ -61,7 +64,15 @@ pub async fn list_nodes(
     let body = json!(Nodes {
         nodes: node
             .membership
-            .nodes_for_device(caller.client_ip, query.text("zone")?)
+            .nodes_for_device(caller.client_ip, query.text("zone")?),
+        standby: node
+            .control
+            .state()
+            .sections
+            .standby
+            .pair
+            .as_ref()
+            .map_or_default(|pair| pair.remote.addresses.clone()),
     })
     .to_string();
     let etag = format!(

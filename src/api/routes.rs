@@ -11,8 +11,8 @@ use crate::{
     admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes,
     describe, devices, documents, events, files, fleets, hub, indexes, kv, lists, logs, machine,
     maps, monitoring, nodes, openapi, presence, queues, register, rescue, restore_points, ring,
-    routing, s3_backups, settings, shared, sinks, site, sources, status, tasks, timeline, topics,
-    transfer, update,
+    routing, s3_backups, settings, shared, sinks, site, sources, standby, status, tasks, timeline,
+    topics, transfer, update,
 };
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
@@ -66,6 +66,7 @@ fn all_routes() -> Vec<Routes> {
         sinks::routes(),
         sources::routes(),
         site::routes(),
+        standby::routes(),
         status::routes(),
         tasks::routes(),
         tasks::program_routes(),

@@ -192,7 +192,7 @@ fn describe_compare() -> OperationSpec {
     ])
 }
 
-fn describe_site_message() -> OperationSpec {
+pub(crate) fn describe_site_message() -> OperationSpec {
     describe::from_responses(&[
         response::stored_value(200, "The response, in an internal format"),
         response::problem(409, "The request conflicts with this site's state"),

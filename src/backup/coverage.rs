@@ -235,7 +235,8 @@ impl Backups {
 
     fn update_state(&self) -> CoverageTracker {
         let now_ms = WallTime::now().as_millis();
-        let are_backups_enabled = self.makes_automatic_backups();
+        let is_passive = self.control.state().sections.standby.is_passive();
+        let are_backups_enabled = self.makes_automatic_backups() && !is_passive;
         let interval = self.configuration.current().backup_interval;
         let (rotation_position, _) = self.schedule_slot();
         let has_data = plan::has_data(
@@ -322,13 +323,16 @@ impl Backups {
             .newest_backup_ms
             .map(|at_ms| units::two_unit_duration(now_ms.saturating_sub(at_ms)));
 
-        let are_backups_enabled = self.makes_automatic_backups() || poll.has_automatic_backups;
+        let is_passive = self.control.state().sections.standby.is_passive();
+        let are_backups_enabled =
+            (self.makes_automatic_backups() || poll.has_automatic_backups) && !is_passive;
         let state = tracker.evaluate(
             are_backups_enabled,
             self.configuration.current().backup_interval,
             now_ms,
         );
         let text = match (state, age) {
+            (CoverageState::Off, _) if is_passive => "only the primary makes backups".to_owned(),
             (CoverageState::Off, _) if self.control.state().is_restored_copy() => {
                 "a restored copy writes no backup outside its data directory until it is promoted"
                     .to_owned()

@@ -311,6 +311,9 @@ impl Backups {
         &self,
         excluded_buckets: &BTreeSet<String>,
     ) -> Result<Option<Arc<Snapshot>>, NodeError> {
+        // A standby may be in the middle of an increment.
+        self.control.check_site_is_open()?;
+
         let state = self.control.state();
         let has_queue = state
             .visible_buckets()

@@ -70,6 +70,7 @@ async fn run_command(arguments: &Arguments, command: &Command) -> CommandResult 
         Command::Drain(options) => cluster::drain(&connect()?, options, as_json).await,
         Command::Undrain(options) => cluster::undrain(&connect()?, options, as_json).await,
         Command::Plan(command) => plan::run(&connect()?, command, as_json).await,
+        Command::Standby(arguments) => crate::standby::run(&connect()?, arguments, as_json).await,
         Command::Site(command) => site::run(&connect()?, command, as_json).await,
         Command::Recover(command) => recover::run(command, as_json).await,
         Command::Rescue(options) => rescue::rescue(options, as_json).await,

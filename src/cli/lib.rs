@@ -70,6 +70,7 @@ pub mod sinks;
 // Manages the link to a second cluster.
 pub mod site;
 pub mod sources;
+mod standby;
 pub mod status;
 mod table;
 pub mod tasks;
@@ -229,7 +230,7 @@ const HELP_GROUPS: [(&str, &[&str]); 9] = [
         "Cluster",
         &[
             "invite", "replace", "leave", "remove", "drain", "undrain", "restart", "plan",
-            "update", "site",
+            "update", "standby", "site",
         ],
     ),
     ("Repair", &["doctor", "rescue", "recover"]),
@@ -362,6 +363,8 @@ pub enum Command {
     /// Share buckets with a second cluster
     #[command(subcommand)]
     Site(site::SiteCommand),
+    /// Keep a standby cluster that can take over, and switch between the two
+    Standby(standby::StandbyArguments),
     /// Recover the cluster after most machines are permanently lost
     #[command(subcommand)]
     Recover(recover::RecoverCommand),

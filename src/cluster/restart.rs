@@ -153,6 +153,22 @@ impl Restarts {
         self.restart_trigger.send_replace(true);
     }
 
+    /// Restarts this machine if its site becomes a standby, or stops being the primary. Its caches
+    /// would otherwise hold state that the other site replaces.
+    pub async fn restart_when_passive(self: Arc<Self>) {
+        let mut index_changes = self.control.watch_index();
+        for is_passive in [false, true] {
+            while self.control.state().sections.standby.is_passive() != is_passive {
+                if index_changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        }
+
+        tracing::info!("the other site is the primary now, so this node restarts");
+        self.restart_trigger.send_replace(true);
+    }
+
     /// Restarts this machine with an incarnation number above `earlier_incarnation`, which an
     /// earlier run used. Does nothing if the saved number is at least `earlier_incarnation`.
     ///

@@ -170,6 +170,15 @@ impl Form {
         Some(self.text(name).trim()).filter(|text| !text.is_empty())
     }
 
+    /// Splits the value of a field at commas and white space.
+    pub fn list(&self, name: &str) -> Vec<String> {
+        self.text(name)
+            .replace(',', " ")
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect()
+    }
+
     pub fn has(&self, name: &str) -> bool {
         self.names().any(|field| field == name)
     }

@@ -53,6 +53,7 @@ pub mod show;
 pub mod sinks;
 pub mod site;
 pub mod sources;
+pub mod standby;
 pub mod support;
 pub mod tasks;
 pub mod theme;

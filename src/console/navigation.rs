@@ -72,10 +72,11 @@ const MENU: [MenuEntry; 7] = [
     entry(Section::Settings, "Settings", "/settings", Need::Observe),
 ];
 
-const TABS: [MenuEntry; 24] = [
+const TABS: [MenuEntry; 25] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
+    entry(Section::Machines, "Standby", "/standby", Need::Observe),
     entry(Section::Machines, "Second site", "/site", Need::Observe),
     entry(Section::Devices, "Devices", "/devices", Need::ReadData),
     entry(Section::Devices, "Fleets", "/fleets", Need::Admin),
@@ -175,6 +176,7 @@ pub fn unused_tab_paths(node: &Node) -> Vec<&'static str> {
     let sinks = &state.sections.sinks.by_name;
 
     let feature_usage = [
+        ("/standby", state.sections.standby.pair.is_some()),
         ("/site", state.site_link().is_some()),
         (
             "/presence",

@@ -26,6 +26,7 @@ use ringfort_diagnostics::activity::Activity;
 use ringfort_diagnostics::history::series::{DiskForecast, Range};
 use ringfort_diagnostics::verdict::{self, Verdict};
 use ringfort_features::fleets::last_seen::DeviceCounts;
+use ringfort_features::standby::view::{SiteRole, StandbyView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_hub::view::PendingDecisions;
@@ -71,6 +72,7 @@ struct OverviewView {
     device_counts: DeviceCounts,
     may_read_data: bool,
     availability: AvailabilityView,
+    pair: StandbyView,
     /// The software upgrade or rollback in progress, if any.
     software_update: Option<RolloutView>,
     /// Whether this machine listens on loopback addresses only.
@@ -252,6 +254,7 @@ async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
         lacks_quorum,
         has_alarmed_objects,
         availability,
+        pair: node.standby.local_view(),
         software_update: node
             .upgrades
             .view()

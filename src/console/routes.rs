@@ -6,6 +6,7 @@ mod cluster;
 mod data;
 mod diagnostics;
 mod settings;
+mod standby;
 
 pub(crate) fn all() -> Vec<Route> {
     let sections = [
@@ -13,6 +14,7 @@ pub(crate) fn all() -> Vec<Route> {
         data::routes(),
         diagnostics::routes(),
         settings::routes(),
+        standby::routes(),
     ];
     sections.into_iter().flatten().collect()
 }

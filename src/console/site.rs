@@ -69,15 +69,6 @@ impl SitePage {
     }
 }
 
-/// Splits the value of a form field at commas and white space.
-fn parse_list_field(form: &Form, field_name: &str) -> Vec<String> {
-    form.text(field_name)
-        .replace(',', " ")
-        .split_whitespace()
-        .map(str::to_owned)
-        .collect()
-}
-
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     page::render(&SitePage {
         success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
@@ -90,8 +81,8 @@ pub async fn create_invite(
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let buckets = parse_list_field(&form, "buckets");
-    let addresses = parse_list_field(&form, "addresses");
+    let buckets = form.list("buckets");
+    let addresses = form.list("addresses");
     let request = InviteRequest {
         buckets,
         addresses,
@@ -123,7 +114,7 @@ pub async fn create_link(
         invite: invite_code,
         buckets,
         direction,
-        addresses: parse_list_field(&form, "via"),
+        addresses: form.list("via"),
         allow_merge: form.non_empty("merge").is_some(),
     };
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_base::address::Server;
-use ringfort_features::site::line::{self, SiteConnectionError};
+use ringfort_features::dialer::{self, SiteConnectionError};
 use ringfort_net::call::{Endpoint, RequestError};
 use ringfort_net::resolve;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
@@ -264,43 +264,23 @@ impl Contacts {
     /// with the `Endpoint` for connecting to it, or with `None` if the list blocks the server.
     fn restricted_contacts(&self, settings: &Settings) -> Vec<(Contact, Option<Endpoint>)> {
         let state = self.control.state();
-        let sections = &state.sections;
-
         let sign_on_urls = self.sign_on.provider_urls();
-        let mut urls_with_purpose: Vec<(Option<&str>, String)> = Vec::new();
+        let mut urls_with_purpose = state.called_urls();
         for url in &sign_on_urls {
-            urls_with_purpose.push((Some(url.as_str()), "single sign-on".to_owned()));
+            urls_with_purpose.push((url, "single sign-on".to_owned()));
         }
-        for (name, sink) in sections.sinks.by_name.iter() {
-            urls_with_purpose.push((sink.definition.http_url(), format!("sink `{name}`")));
-        }
-        for (name, source) in sections.sources.iter() {
-            urls_with_purpose.push((
-                Some(&*source.definition.location),
-                format!("source `{name}`"),
-            ));
-        }
-        for (name, task) in state.tasks.by_name.iter() {
-            urls_with_purpose.push((
-                task.definition.call_target.as_deref(),
-                format!("task `{name}`"),
-            ));
-        }
-        for (name, server) in sections.app.servers.iter() {
-            urls_with_purpose.push((Some(&*server.url), format!("the app's server `{name}`")));
-        }
-        let site_dial_config = state.site_link().and_then(|link| link.dial_config());
-        for url in site_dial_config
+        for url in state
+            .other_site_dial_config()
             .iter()
-            .flat_map(|site_dial_config| &site_dial_config.addresses)
+            .flat_map(|it| &it.addresses)
         {
-            urls_with_purpose.push((Some(url.as_str()), SECOND_SITE_PURPOSE.to_owned()));
+            urls_with_purpose.push((url, SECOND_SITE_PURPOSE.to_owned()));
         }
 
         let mut servers = BTreeSet::from_iter(
             urls_with_purpose
                 .into_iter()
-                .filter_map(|(url, purpose)| Some((scheme_and_address(url?)?, purpose))),
+                .filter_map(|(url, purpose)| Some((scheme_and_address(url)?, purpose))),
         );
         for address in settings
             .outbound_allowlist
@@ -396,9 +376,9 @@ impl Contacts {
         mut endpoint: Endpoint,
     ) -> Result<String, ProbeError> {
         let state = self.control.state();
-        let stream = match state.site_link().and_then(|link| link.dial_config()) {
+        let stream = match state.other_site_dial_config() {
             Some(site_dial_config) if contact.purpose == SECOND_SITE_PURPOSE => {
-                line::connect(&settings.outbound, site_dial_config, &mut endpoint).await?
+                dialer::connect(&settings.outbound, site_dial_config, &mut endpoint).await?
             }
             Some(_) | None => settings.outbound.connect(&mut endpoint).await?,
         };

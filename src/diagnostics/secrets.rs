@@ -112,12 +112,9 @@ impl SecretScanner {
             .servers
             .values()
             .filter_map(|it| it.secret.as_ref()?.reveal().split_whitespace().last());
-        let site_secret = state.site_link().and_then(|link| {
-            Some((
-                "the secret of the second site",
-                link.dial_config()?.secret.reveal(),
-            ))
-        });
+        let site_secret = state
+            .other_site_dial_config()
+            .map(|it| ("the secret of the second site", it.secret.reveal()));
         let sink_authorizations = state
             .sections
             .sink_authorizations

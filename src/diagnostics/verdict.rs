@@ -19,6 +19,7 @@ use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::trends::ChangeKind;
 use ringfort_observe::outcomes::{Series, SeriesKind};
 use ringfort_proto::alarm_code::{Code, Severity};
+use ringfort_proto::standby::Role;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -89,6 +90,8 @@ struct Evidence<'e> {
     all_drained: bool,
     /// Whether this machine is no longer a member of the cluster.
     has_left_cluster: bool,
+    /// Set if this site is closed. It replaces the counts, in which every request has then failed.
+    closure_assessment: Option<Assessment>,
 }
 
 /// A partial verdict that covers only requests, without the sentences about alarms and crashes.
@@ -167,13 +170,38 @@ impl HealthAssessor {
             crash: snapshot.and_then(|snapshot| snapshot.latest_crash.as_ref()),
             all_drained: self.cluster.is_all_drained(),
             has_left_cluster: self.control.check_membership().is_err(),
+            closure_assessment: self.assess_closure(),
         };
         Verdict {
             causes: snapshot
+                .filter(|_| evidence.closure_assessment.is_none())
                 .map(|snapshot| snapshot.view.changes.clone())
                 .unwrap_or_default(),
             ..evidence.verdict()
         }
+    }
+
+    fn assess_closure(&self) -> Option<Assessment> {
+        self.control.check_site_is_open().err()?;
+
+        let (state, text) = match self.control.state().sections.standby.role()? {
+            Role::Standby(_) => (
+                ClusterHealth::Ok,
+                "This site is the standby, and sends devices to the primary.",
+            ),
+            Role::Former(former) if former.is_rejoining => {
+                (ClusterHealth::Notice, "This site is becoming the standby.")
+            }
+            Role::Former(_) => (
+                ClusterHealth::Degraded,
+                "This site is closed, because its standby has taken over; run `ringfort standby rejoin`.",
+            ),
+            Role::Primary(_) => (
+                ClusterHealth::Failing,
+                "Requests fail, because this site waits for its standby; see `ringfort standby`.",
+            ),
+        };
+        Some(Assessment::new(state, text))
     }
 }
 
@@ -263,6 +291,8 @@ impl Evidence<'_> {
                 ClusterHealth::Failing,
                 "Requests to this machine fail, because it is no longer a member of the cluster.",
             )
+        } else if let Some(closure_assessment) = &self.closure_assessment {
+            closure_assessment.clone()
         } else if counts_assessment.state == ClusterHealth::Failing {
             counts_assessment
         } else if has_alarm(Code::NoQuorum) {

@@ -4,6 +4,8 @@
 
 pub mod app_jobs;
 pub mod cache;
+// Connects to another site.
+pub mod dialer;
 // Configuration documents, whose versions take effect at scheduled times.
 pub mod documents;
 // Finds the stored rows whose due time has passed.
@@ -23,6 +25,8 @@ pub mod sinks;
 pub mod site;
 // Scheduled imports of files into buckets.
 pub mod sources;
+// A second cluster that follows this one, and can take over.
+pub mod standby;
 pub mod task_action;
 pub mod task_view;
 pub mod tasks;

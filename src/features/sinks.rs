@@ -197,6 +197,12 @@ impl SinkService {
         }
     }
 
+    /// The cluster that events name as their source. It stays the same when a standby takes over.
+    fn event_source(&self) -> ringfort_base::id::ClusterId {
+        let origin_cluster = self.control.state().sections.standby.origin_cluster;
+        origin_cluster.unwrap_or(self.cluster.identity.cluster)
+    }
+
     /// Creates or changes a sink.
     pub async fn put(
         &self,

@@ -12,7 +12,7 @@ mod compare;
 mod driver;
 mod flow;
 mod health;
-pub mod line;
+mod line;
 mod linking;
 mod transfer;
 pub mod view;
@@ -23,6 +23,7 @@ use std::sync::atomic::AtomicU64;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::dialer::{other_site_error, unexpected_response_error};
 use crate::sinks::SinkService;
 use ringfort_base::id::PartitionId;
 use ringfort_kv::Keys;
@@ -142,13 +143,4 @@ impl SiteService {
             body,
         }
     }
-}
-
-/// Creates the error for a failed exchange with the other site.
-fn other_site_error(reason: impl Into<String>) -> NodeError {
-    NodeError::SecondSiteFailed(reason.into())
-}
-
-fn unexpected_response_error() -> NodeError {
-    other_site_error("the other site's response does not fit the request")
 }

@@ -31,8 +31,10 @@ use ringfort_admin::access::CredentialError;
 use ringfort_base::{flight, time};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::standby::Closure;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
+use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::{Pool, SharePermit};
 use ringfort_runtime::telemetry::Operation;
 
@@ -149,6 +151,12 @@ impl AccessMiddleware {
                 let is_admitted = slot_requirement.is_ok();
                 (slot_requirement, is_admitted)
             };
+        let slot_requirement = slot_requirement.and_then(|slot_requirement| {
+            if route.required_rights.concerns_data() {
+                self.node.control.check_site_is_open()?;
+            }
+            Ok(slot_requirement)
+        });
 
         let permits = match slot_requirement {
             Ok(SlotRequirement::Exempt) => Ok(None),
@@ -209,6 +217,13 @@ fn add_headers(
             response,
         );
     }
+    if is_admitted
+        && response.status() == StatusCode::SERVICE_UNAVAILABLE
+        && let Err(NodeError::SiteClosed(Closure::Passive { primary_urls })) =
+            node.control.check_site_is_open()
+    {
+        add_nodes_header(primary_urls, response);
+    }
     if route.required_rights != Need::Nothing {
         add_control_age_header(node, response);
     }
@@ -244,8 +259,9 @@ async fn admit(
 ) -> Result<SlotRequirement, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
     if route.required_rights == Need::SecondSite
-        && bearer_token(request.headers())
-            .is_some_and(|secret| node.second_site.is_valid_secret(secret))
+        && bearer_token(request.headers()).is_some_and(|secret| {
+            node.second_site.is_valid_secret(secret) || node.standby.is_valid_secret(secret)
+        })
     {
         request
             .extensions_mut()
@@ -301,6 +317,7 @@ async fn admit(
 
     request.extensions_mut().insert(caller);
     authorization?;
+
     // Health probes on public routes and operators on the control socket must be served even when
     // all request slots are taken.
     let is_exempt = route.required_rights == Need::Nothing || peer == Some(Peer::ControlSocket);
@@ -401,12 +418,12 @@ fn steer_to_other_nodes(
         return;
     }
 
-    let urls = node
-        .membership
-        .nodes_for_device(peer_ip, None)
-        .into_iter()
-        .map(|node| node.url)
-        .filter(|url| !url.contains(','));
+    let nodes = node.membership.nodes_for_device(peer_ip, None);
+    add_nodes_header(nodes.into_iter().map(|node| node.url), response);
+}
+
+fn add_nodes_header(urls: impl IntoIterator<Item = String>, response: &mut Response) {
+    let urls = urls.into_iter().filter(|url| !url.contains(','));
     let urls: Vec<String> = urls.take(NODES_LISTED_MAX).collect();
     if !urls.is_empty()
         && let Ok(value) = HeaderValue::try_from(urls.join(", "))

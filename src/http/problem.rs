@@ -26,6 +26,7 @@ use ringfort_runtime::share_owner::ShareOwner;
 /// The error code for a device request that is refused in rescue mode. In that mode, the node has
 /// failed to start and serves only diagnostics.
 pub(crate) const RESCUE_MODE_CODE: &str = "rescue";
+const SITE_CLOSED_CODE: &str = "standby";
 /// The error code for an exception thrown by a method of a persistent object in the deployed
 /// JavaScript app.
 pub const METHOD_FAILED_CODE: &str = "method_failed";
@@ -215,9 +216,11 @@ impl IntoResponse for Problem {
         if self.code == METHOD_FAILED_CODE {
             "a method of the app failed".clone_into(&mut self.detail);
         }
-        // A node in rescue mode refuses every device request. Do not log those refusals, because
-        // they would push the cause of the crash out of the log.
-        if self.status.is_server_error() && self.code != RESCUE_MODE_CODE {
+        // A standby and a node in rescue mode refuse every device request. Do not log those
+        // refusals, because they would push everything else out of the log.
+        if self.status.is_server_error()
+            && ![RESCUE_MODE_CODE, SITE_CLOSED_CODE].contains(&self.code)
+        {
             tracing::warn!(
                 request_id,
                 problem = self.code,
@@ -354,6 +357,7 @@ impl Problem {
                 new_problem(StatusCode::NOT_FOUND, "no_such_bucket")
             }
             NodeError::Restoring { .. } => unavailable("restoring").with_retry_after(5),
+            NodeError::SiteClosed(_) => unavailable(SITE_CLOSED_CODE).with_retry_after(1),
             // Use 503 instead of 404, because a retry may succeed. A restore from a backup can
             // replace the bucket with a new bucket of the same name.
             NodeError::BucketGone => unavailable("bucket_changed").with_retry_after(1),

@@ -53,6 +53,7 @@ pub fn check_ready(node: &Node) -> Result<(), Problem> {
         );
         fail_with_503("no_quorum", detail)
     } else {
-        Ok(())
+        // This comes last, so that the code `standby` also says that the node is otherwise ready.
+        Ok(node.control.check_site_is_open()?)
     }
 }

@@ -110,6 +110,7 @@ async fn dispatch(
 ) -> Result<Response, Problem> {
     let node = &access_middleware.node;
     node.control.check_membership()?;
+    node.control.check_site_is_open()?;
     normalize_path(request)?;
 
     let path = request.uri().path();

@@ -131,6 +131,10 @@ impl Keys {
         update: &Update,
         rule: MintRule<'_>,
     ) -> Result<MintOutcome, NodeError> {
+        if !view.state.accepts_writes_to(key.bucket()) {
+            return Err(NodeError::SiteClosed(view.state.sections.standby.closure()));
+        }
+
         let log_target = view.change_log_of(key.bucket());
         let space_check =
             self.check_space_for_write(key, update, rule, log_target.map(|(log, _)| log));

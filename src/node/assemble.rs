@@ -75,6 +75,7 @@ use ringfort_features::register::Registers;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::site::SiteService;
 use ringfort_features::sources::Sources;
+use ringfort_features::standby::StandbyService;
 use ringfort_features::tasks::TaskService;
 use ringfort_features::topics::Topics;
 use ringfort_features::watch::Watches;
@@ -259,6 +260,7 @@ pub(crate) fn assemble(
     ));
 
     let second_site = Arc::new(SiteService::new(runtime, kv.clone(), sinks.clone()));
+    let standby = Arc::new(StandbyService::new(runtime, kv.clone()));
     let indexes = Arc::new(Indexes::new(runtime, kv.clone()));
     let queues = Arc::new(Queues::new(
         runtime,
@@ -335,6 +337,7 @@ pub(crate) fn assemble(
         sinks.clone(),
         watches.clone(),
         second_site.clone(),
+        standby.clone(),
         cache.clone(),
         presence.clone(),
         registers.clone(),
@@ -562,6 +565,7 @@ pub(crate) fn assemble(
         presence,
         fleets,
         second_site,
+        standby,
         indexes,
         registers,
         files,

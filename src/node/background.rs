@@ -58,13 +58,13 @@ pub fn start_service_workers(node: &Node) {
     spawn::<PurgeTaskState>(node, &node.repair);
     spawn(node, &node.clock);
 
-    spawn(node, &Arc::new(Scheduler(Arc::clone(&node.backups))));
-    spawn(node, &Arc::new(Scheduler(Arc::clone(&node.s3_backups))));
+    spawn_while_open(node, &Arc::new(Scheduler(Arc::clone(&node.backups))));
+    spawn_while_open(node, &Arc::new(Scheduler(Arc::clone(&node.s3_backups))));
     spawn::<LastCleanup>(node, &node.backups);
     spawn::<()>(node, &node.backups);
-    spawn::<DirectoryIncrements>(node, &node.backups);
-    spawn::<S3Increments>(node, &node.backups);
-    spawn::<CheckProgress>(node, &node.backups);
+    spawn_while_open::<DirectoryIncrements>(node, &node.backups);
+    spawn_while_open::<S3Increments>(node, &node.backups);
+    spawn_while_open::<CheckProgress>(node, &node.backups);
     spawn::<Option<_>>(node, &node.black_box);
 
     spawn::<Option<_>>(node, &node.identity_files);
@@ -72,22 +72,23 @@ pub fn start_service_workers(node: &Node) {
     spawn(node, &node.trust);
     spawn(node, &node.upgrades);
 
-    spawn(node, &node.tasks);
-    spawn::<Option<_>>(node, &node.documents);
-    spawn::<()>(node, &node.documents);
+    spawn_while_open(node, &node.tasks);
+    spawn_while_open::<Option<_>>(node, &node.documents);
+    spawn_while_open::<()>(node, &node.documents);
     spawn(node, &node.indexes);
-    spawn::<SweepProgress>(node, &node.files);
+    spawn_while_open::<SweepProgress>(node, &node.files);
     spawn::<CollectorState>(node, &node.files);
 
-    spawn::<Option<_>>(node, &node.app);
-    spawn::<AlarmPeriodStart>(node, &node.app);
-    spawn(node, &node.objects);
-    spawn(node, &node.queues);
-    spawn(node, &node.app_workers);
+    spawn_while_open::<Option<_>>(node, &node.app);
+    spawn_while_open::<AlarmPeriodStart>(node, &node.app);
+    spawn_while_open(node, &node.objects);
+    spawn_while_open(node, &node.queues);
+    spawn_while_open(node, &node.app_workers);
 
-    spawn(node, &node.presence);
+    spawn_while_open(node, &node.presence);
     spawn(node, &node.sinks);
     spawn(node, &node.second_site);
+    spawn(node, &node.standby);
 
     spawn(node, &node.mailer);
     spawn(node, &node.vendor_hub);
@@ -108,6 +109,10 @@ pub fn start_service_workers(node: &Node) {
         node.restarts.clone().restart_after_recovery(),
     );
     worker::spawn(
+        "following a change of role",
+        node.restarts.clone().restart_when_passive(),
+    );
+    worker::spawn(
         "trusted time",
         node.clock.clone().adopt_trusted_time(node.cluster.clone()),
     );
@@ -120,14 +125,36 @@ pub fn start_service_workers(node: &Node) {
 /// Starts a worker of `subsystem`. `S` is the type of the state that the worker carries from one
 /// call of `work` to the next. If the subsystem has several workers, `S` selects one of them.
 fn spawn<S: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<S>>) {
-    fn worker_name<S: Default + Send, W: Worker<S>>(_: &W) -> &'static str {
-        W::NAME
-    }
-
     let (node, subsystem) = (node.clone(), subsystem.clone());
     worker::spawn_supervised(worker_name(&*subsystem), move || {
         run_worker(node.clone(), subsystem.clone())
     });
+}
+
+/// Like [`spawn`], for a worker that changes data or acts on it. It runs only while the site is
+/// open, and so not on a standby.
+fn spawn_while_open<S: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<S>>) {
+    let (node, subsystem) = (node.clone(), subsystem.clone());
+    worker::spawn_supervised(worker_name(&*subsystem), move || {
+        let (node, subsystem) = (node.clone(), subsystem.clone());
+        async move {
+            loop {
+                tokio::select! {
+                    biased;
+                    () = node.control.wait_for_site(true) => {}
+                    () = node.stopping.wait_until_begun() => return,
+                }
+                tokio::select! {
+                    () = run_worker(node.clone(), subsystem.clone()) => return,
+                    () = node.control.wait_for_site(false) => {}
+                }
+            }
+        }
+    });
+}
+
+fn worker_name<S: Default + Send, W: Worker<S>>(_: &W) -> &'static str {
+    W::NAME
 }
 
 /// Runs a worker's loop until the node stops or `work` returns `Wake::Never`. Each round waits for

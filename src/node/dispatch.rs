@@ -508,6 +508,17 @@ impl Node {
             DiagnosisQuery::BackupChain(base_name) => {
                 self.backups.handle_chain_request(&base_name).await
             }
+            DiagnosisQuery::StandbyError => json_response(&self.standby.last_error()),
+            DiagnosisQuery::IsTermConfirmed => json_response(&self.control.is_term_confirmed()),
+            DiagnosisQuery::RemoveChangedKeys {
+                page_number,
+                view_index,
+                layout_version,
+            } => {
+                self.standby
+                    .handle_removal_request(page_number, view_index, layout_version)
+                    .await
+            }
             DiagnosisQuery::FormResult { user, id } => {
                 json_response(&self.form_results.take_local(&user, &id))
             }

@@ -73,6 +73,7 @@ use ringfort_features::register::Registers;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::site::SiteService;
 use ringfort_features::sources::Sources;
+use ringfort_features::standby::StandbyService;
 use ringfort_features::tasks::TaskService;
 use ringfort_features::topics::Topics;
 use ringfort_features::watch::Watches;
@@ -168,6 +169,8 @@ pub struct NodeSubsystems {
     pub file_changes: FileChangeRecorder,
     /// Replicates buckets to another cluster.
     pub second_site: Arc<SiteService>,
+    /// Keeps a standby cluster up to date, or follows a primary.
+    pub standby: Arc<StandbyService>,
     pub indexes: Arc<Indexes>,
     /// Provides named locks for client programs. Each lock can store state that its holder saves.
     pub registers: Arc<Registers>,

@@ -143,10 +143,14 @@ pub enum Code {
     LogDropped,
     /// A file of a backup chain is damaged or missing.
     BackupDamaged,
+    /// The standby lags or could not take over, or a site of the pair is closed.
+    StandbyBehind,
+    /// A former primary holds writes that the new primary never received.
+    UnsentWrites,
 }
 
 /// All codes, in the order of the enum.
-pub const ALL_CODES: [Code; 68] = [
+pub const ALL_CODES: [Code; 70] = [
     Code::Removed,
     Code::Twin,
     Code::ControlDiverged,
@@ -215,6 +219,8 @@ pub const ALL_CODES: [Code; 68] = [
     Code::CheckInFailing,
     Code::LogDropped,
     Code::BackupDamaged,
+    Code::StandbyBehind,
+    Code::UnsentWrites,
 ];
 
 /// A bit set of codes, as sent in gossip. Each code has the same bit in all releases.
@@ -527,6 +533,15 @@ impl Code {
             }
             Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
             Self::BackupDamaged => warning(68, "backup_damaged", "found a damaged backup"),
+            Self::StandbyBehind => {
+                warning(69, "standby_behind", "is not ready for the loss of a site")
+                    .with_delays_ms(30_000, 0)
+            }
+            Self::UnsentWrites => warning(
+                70,
+                "unsent_writes",
+                "holds writes that the primary never received",
+            ),
             Self::BackupMissing => warning(65, "backup_missing", "has no recent backup")
                 .caused_by(&[Self::BackupFailed]),
             Self::RestoredCopy => warning(
@@ -695,6 +710,8 @@ impl Code {
                 | Self::SyslogFailing
                 | Self::SourceFailed
                 | Self::SiteFailing
+                | Self::StandbyBehind
+                | Self::UnsentWrites
                 | Self::SinkBehind
                 | Self::SinkParked
         )

@@ -31,6 +31,7 @@ use crate::level::{FormatLevel, StoredLevel};
 use crate::refusal::Refused;
 use crate::site::SiteCommand;
 use crate::sources::state::SourceCommand;
+use crate::standby::StandbyCommand;
 use crate::tasks::state::{TaskCommand, Tasks};
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::id::{BucketId, ClusterId, NodeId};
@@ -71,10 +72,12 @@ pub mod replay;
 pub mod restore;
 pub mod schemas;
 pub mod settings;
+pub mod shared_part;
 pub mod sign_on;
 mod sinks;
 mod site;
 mod sources;
+mod standby;
 pub mod stored;
 mod tasks;
 pub mod trust;
@@ -163,7 +166,8 @@ pub type SessionKey = [u8; 32];
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct State {
-    /// The cluster's identity, which the first command sets and no command changes.
+    /// The cluster's identity, which the first command sets. A standby takes over its primary's
+    /// `context_secret`.
     pub cluster_identity: Option<ClusterIdentity>,
     pub buckets: Shared<BTreeMap<String, Bucket>>,
     /// The next bucket id. Ids are never reused, so a removed bucket's data cannot appear in a new
@@ -430,6 +434,7 @@ pub enum Command {
         command: Box<Self>,
     },
     BackupChain(chains::ChainCommand),
+    Standby(StandbyCommand),
 }
 
 impl Command {
@@ -476,6 +481,9 @@ impl State {
     /// Validates and applies a command. An error leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refused> {
         self.check_level(command.level())?;
+        if command.needs_open_site() {
+            self.check_site_is_open()?;
+        }
 
         match command {
             Command::Bootstrap(identity) => self.bootstrap(identity),
@@ -557,6 +565,7 @@ impl State {
             Command::App(command) => self.apply_to_app(command),
             Command::Restore(command) => self.apply_restore_command(command),
             Command::BackupChain(command) => self.apply_to_chains(command),
+            Command::Standby(command) => self.apply_standby_command(command),
             Command::Hub(command) => Ok(self.apply_hub_command(command)),
             Command::Trust(command) => self.apply_to_trust(command),
             Command::IfUnchanged { digest, command } => self.apply_if_unchanged(digest, *command),

@@ -57,6 +57,7 @@ pub mod sink_id;
 pub mod site;
 // Scheduled file imports.
 pub mod sources;
+pub mod standby;
 pub mod tasks;
 pub mod typed_time;
 pub mod watch;

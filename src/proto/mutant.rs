@@ -201,6 +201,16 @@ pub enum Mutant {
     PassAnUnreplicatedCopy,
     /// An incremental backup omits a repaired copy even if read and write quorums do not overlap.
     AssumeQuorumsOverlap,
+    /// After a full copy, a standby follows from the cursor of the last segment instead of the first.
+    FollowFromTheLastSegment,
+    /// A standby commits a transfer although another has been committed since that one began.
+    CommitAnOutdatedTransfer,
+    /// A standby takes over although its last commit is only partly merged.
+    PromoteBeforeTheMerge,
+    /// A switch completes without an increment from the closed primary.
+    SwitchWithoutTheLastIncrement,
+    /// A former primary purges deletions that it has yet to save as unsent.
+    PurgeUnsentDeletions,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -33,6 +33,7 @@ use ringfort_proto::refusal::Refused;
 
 pub mod buckets;
 mod catch_ups;
+mod closure;
 mod contact;
 pub mod edits;
 pub mod view;
@@ -54,6 +55,8 @@ pub struct Control {
     /// The time at which the last contact with the Raft group becomes stale, in milliseconds since
     /// the machine's boot. See [`Self::contact_age_if_stale`].
     contact_fresh_until_ms: AtomicU64,
+    /// See [`Self::confirm_term`].
+    is_term_confirmed: watch::Sender<bool>,
 }
 
 impl Control {
@@ -74,6 +77,7 @@ impl Control {
             peer_status,
             started_at: time::mono(),
             contact_fresh_until_ms: AtomicU64::new(0),
+            is_term_confirmed: watch::Sender::new(false),
         }
     }
 

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use crate::error::NodeError;
 use crate::worker;
 use ringfort_store::data_dir;
+use ringfort_store::identity::IdentityError;
 use ringfort_store::roots::LostFile;
 use ringfort_store::space::Space;
 
@@ -56,6 +57,18 @@ pub struct DataDisk {
 impl DataDisk {
     pub fn dir(&self) -> &std::path::Path {
         &self.dir
+    }
+
+    /// Runs blocking work on the files in `identity/`.
+    pub async fn with_identity_dir<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&std::path::Path) -> Result<T, IdentityError> + Send + 'static,
+    ) -> Result<T, NodeError> {
+        let dir = self.dir.join("identity");
+        worker::run_blocking_io("using the files in identity/", move || {
+            work(&dir).map_err(io::Error::other)
+        })
+        .await
     }
 
     pub fn new(dir: PathBuf, reserve_bytes: u64) -> Self {

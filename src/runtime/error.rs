@@ -61,6 +61,8 @@ pub enum NodeError {
         "bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done"
     )]
     Restoring { name: String },
+    #[error("{0}; nothing was changed")]
+    SiteClosed(ringfort_proto::standby::Closure),
     #[error(
         "the restore stopped ({}); once that is fixed, run the same command again to finish it",
         message::cause(.0)

@@ -287,6 +287,7 @@ mod site {
     mod maps;
     mod replication;
     mod stalls;
+    mod standby;
 }
 
 /// Scheduled imports from a URL.

@@ -278,6 +278,7 @@ pub fn mutant_named(name: &str) -> Option<Mutant> {
         .chain(MAP_MUTANTS)
         .chain(SITE_MUTANTS)
         .chain(INCREMENT_MUTANTS)
+        .chain(STANDBY_MUTANTS)
         .chain(FILE_MUTANTS)
         .chain(QUEUE_MUTANTS)
         .chain(OUTBOX_MUTANTS.map(|(mutant, _)| mutant))
@@ -391,6 +392,16 @@ pub const SITE_MUTANTS: [Mutant; 3] = [
     Mutant::OneActorForAllBuckets,
     Mutant::LinkIgnoresDeletes,
     Mutant::PurgeARemovedCounter,
+];
+
+/// Those that the world of a primary and its standby must catch.
+pub const STANDBY_MUTANTS: [Mutant; 6] = [
+    Mutant::PurgeAheadOfTheCursor,
+    Mutant::FollowFromTheLastSegment,
+    Mutant::CommitAnOutdatedTransfer,
+    Mutant::PromoteBeforeTheMerge,
+    Mutant::SwitchWithoutTheLastIncrement,
+    Mutant::PurgeUnsentDeletions,
 ];
 
 /// Those that only a world with files can catch.

@@ -25,6 +25,7 @@ mod queue_model;
 mod records;
 mod rng;
 pub mod sites;
+pub mod standby;
 pub mod tasks;
 mod wire;
 mod words;
@@ -33,7 +34,7 @@ mod world;
 pub use campaign::{ALL_MUTANTS, Campaign, fault_named, mutant_named, promise_named, yardstick};
 pub use campaign::{
     FILE_MUTANTS, INCREMENT_MUTANTS, LOG_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS,
-    QUEUE_MUTANTS, SITE_MUTANTS, STRONG_MUTANTS,
+    QUEUE_MUTANTS, SITE_MUTANTS, STANDBY_MUTANTS, STRONG_MUTANTS,
 };
 pub use check::Promise;
 pub use faults::Fault;

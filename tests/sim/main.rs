@@ -1,10 +1,11 @@
 //! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault
 //! NAME]... [--calm] [--watched | --sinks | --strong | --maps | --files | --objects | --queues |
-//! --duels | --sites | --increments] [--trace]`: one seed to look at, or many; `--calm` has no fault and many
+//! --duels | --sites | --increments | --standby] [--trace]`: one seed to look at, or many;
+//! `--calm` has no fault and many
 //! devices; `--watched` adds a caching program to each node; `--sinks` adds a change log and lost
 //! disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`; `--maps` has
-//! records and a strong field; `--files` has uploads and sweepers; `--sites` runs `sites.rs`, and
-//! `--increments` runs `increments.rs`.
+//! records and a strong field; `--files` has uploads and sweepers; `--sites`, `--increments` and
+//! `--standby` run the files of these names.
 //! `--strong --sinks` together have outboxes; `--late-copies` cuts nodes off just after they have
 //! applied a write.
 
@@ -32,6 +33,7 @@ fn main() -> ExitCode {
     let mut duels = false;
     let mut sites = false;
     let mut increments = false;
+    let mut standby = false;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let flags = [
@@ -46,6 +48,7 @@ fn main() -> ExitCode {
             ("--duels", &mut duels),
             ("--sites", &mut sites),
             ("--increments", &mut increments),
+            ("--standby", &mut standby),
             ("--calm", &mut calm),
             ("--late-copies", &mut late_copies),
         ];
@@ -66,7 +69,7 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --files, --objects, --queues, --duels, --sites, --increments, --trace"
+                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --files, --objects, --queues, --duels, --sites, --increments, --standby, --trace"
             );
             return ExitCode::from(64);
         }
@@ -80,6 +83,11 @@ fn main() -> ExitCode {
     if increments {
         return run_seeds(seeds, |seed, counts| {
             ringfort_sim::increments::run(seed, mutant, counts)
+        });
+    }
+    if standby {
+        return run_seeds(seeds, |seed, counts| {
+            ringfort_sim::standby::run(seed, mutant, counts)
         });
     }
     if duels {

@@ -9,7 +9,7 @@ use ringfort_sim::{
 };
 use ringfort_sim::{
     FILE_MUTANTS, INCREMENT_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS,
-    SITE_MUTANTS, Stall, Step, find_flaw, increments, sites,
+    SITE_MUTANTS, STANDBY_MUTANTS, Stall, Step, find_flaw, increments, sites, standby,
 };
 
 /// Seeds within which a mutant has to be caught.
@@ -186,6 +186,11 @@ fn every_mutant_is_caught() {
         | Mutant::SkipAnyUnlistedKey
         | Mutant::PassAnUnreplicatedCopy
         | Mutant::AssumeQuorumsOverlap
+        | Mutant::FollowFromTheLastSegment
+        | Mutant::CommitAnOutdatedTransfer
+        | Mutant::PromoteBeforeTheMerge
+        | Mutant::SwitchWithoutTheLastIncrement
+        | Mutant::PurgeUnsentDeletions
         | Mutant::PurgeWithAnOutbox
         | Mutant::NotifyBeforeQuorum => panic!("{mutant:?} has a test of its own"),
     };
@@ -573,6 +578,37 @@ fn every_mutant_of_increments_is_caught() {
     for mutant in INCREMENT_MUTANTS {
         let is_caught =
             |seed| increments::run(seed, Some(mutant), &mut increments::Counts::default()).is_err();
+        assert!((0..MUTANT_SEEDS).any(is_caught), "{mutant:?} is not caught");
+    }
+}
+
+#[test]
+fn a_standby_takes_over_with_one_moment_of_its_primary() {
+    let mut counts = standby::Counts::default();
+
+    for seed in 0..200 {
+        standby::run(seed, None, &mut counts).unwrap();
+    }
+
+    println!("{counts:?}");
+    let all = [
+        counts.promotions,
+        counts.switches,
+        counts.rejoins,
+        counts.unsent_keys,
+        counts.segments,
+        counts.refused_commits,
+        counts.crashes,
+        counts.purges,
+    ];
+    assert!(all.iter().all(|count| *count >= 200), "{counts:?}");
+}
+
+#[test]
+fn every_mutant_of_the_standby_is_caught() {
+    for mutant in STANDBY_MUTANTS {
+        let is_caught =
+            |seed| standby::run(seed, Some(mutant), &mut standby::Counts::default()).is_err();
         assert!((0..MUTANT_SEEDS).any(is_caught), "{mutant:?} is not caught");
     }
 }

@@ -6,7 +6,6 @@
 //! A CA replacement has several steps and no coordinator. Each node reads the current step from the
 //! control state, performs the step, and reports completion.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,19 +24,20 @@ use ringfort_proto::control::trust::{AuthorityReplacement, TrustCommand, TrustSt
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::secret::Secret;
+use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::{self, Authority, CurrentAuthority};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, json_response};
 use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, ReloadScope};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
-use ringfort_runtime::worker::{Stop, Wake, Worker};
-use ringfort_runtime::{Runtime, worker};
+use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 use ringfort_store::identity::peer::{self, PeerCredentials};
-use ringfort_store::identity::{Identity, IdentityError, replacement};
+use ringfort_store::identity::{Identity, replacement};
 
 /// How long `begin_step` waits for all members to pin their keys, and again for them to complete
 /// the step.
@@ -67,8 +67,8 @@ pub struct TrustService {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
     control: Arc<Control>,
+    disk: Arc<DataDisk>,
     identity: Identity,
-    identity_dir: PathBuf,
     /// Why the last attempt to pin the key or to perform a step failed.
     last_failure: Mutex<Option<String>>,
 }
@@ -121,8 +121,8 @@ impl TrustService {
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
             identity,
-            identity_dir: runtime.disk.dir().join("identity"),
             last_failure: Mutex::default(),
         }
     }
@@ -180,6 +180,11 @@ impl TrustService {
         step: TrustStep,
     ) -> Result<AuthorityStatus, NodeError> {
         self.control.raft.catch_up().await?;
+        if self.control.state().sections.standby.is_passive() {
+            return Err(NodeError::conflict(
+                "a standby takes the authority of its primary; replace it there",
+            ));
+        }
         if step == TrustStep::Prepare {
             self.pin_local_key().await?;
             self.wait_until(|state| state.sections.trust.is_enforced)
@@ -194,7 +199,8 @@ impl TrustService {
                 ca_replacement.authority_hash
             }
             Some(_) | None => {
-                self.with_identity_dir(move |dir| replacement::create(dir, cluster_id))
+                self.disk
+                    .with_identity_dir(move |dir| replacement::create(dir, cluster_id))
                     .await?
             }
         };
@@ -220,18 +226,6 @@ impl TrustService {
             index_changes.wait_for(|_| condition(&self.control.state())),
         )
         .await;
-    }
-
-    async fn with_identity_dir<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Path) -> Result<T, IdentityError> + Send + 'static,
-    ) -> Result<T, NodeError> {
-        let description = "using the files in identity/";
-        let dir = self.identity_dir.clone();
-        worker::run_blocking_io(description, move || {
-            work(&dir).map_err(std::io::Error::other)
-        })
-        .await
     }
 
     /// Performs this node's part of the current replacement step.
@@ -275,11 +269,13 @@ impl TrustService {
 
         // `perform_step` returns false if this node lacks the new CA. Fetch it, and retry.
         while !self
+            .disk
             .with_identity_dir(move |dir| replacement::perform_step(dir, authority_hash, step))
             .await?
         {
             let pem_and_key = self.fetch_new_authority(authority_hash).await?;
-            self.with_identity_dir(move |dir| replacement::receive(dir, pem_and_key.reveal()))
+            self.disk
+                .with_identity_dir(move |dir| replacement::receive(dir, pem_and_key.reveal()))
                 .await?;
         }
         self.reload_certificates().await?;
@@ -305,7 +301,7 @@ impl TrustService {
     async fn pin_local_key(&self) -> Result<(), NodeError> {
         let node = self.identity.node;
         if self.control.state().must_pin_key(node) {
-            let key = self.with_identity_dir(peer::public_key).await?;
+            let key = self.disk.with_identity_dir(peer::public_key).await?;
             self.control
                 .raft
                 .propose(Command::Trust(TrustCommand::Pin { node, key }))
@@ -349,6 +345,7 @@ impl TrustService {
         }
 
         match self
+            .disk
             .with_identity_dir(move |dir| replacement::find(dir, ca_sha256))
             .await
         {
@@ -362,7 +359,7 @@ impl TrustService {
     /// Reloads the certificates from disk. They apply to new connections with peers and clients.
     async fn reload_certificates(&self) -> Result<(), NodeError> {
         let local_identity = self.identity.clone();
-        let read_task = self.with_identity_dir(move |dir| {
+        let read_task = self.disk.with_identity_dir(move |dir| {
             Ok((Authority::read(dir)?, peer::read(dir, &local_identity)?))
         });
         let (

@@ -360,7 +360,11 @@ async fn wait_until_ready(control_client: &Client, pid: Option<u32>) -> Result<(
 /// cluster. The node must also be in the process group of `pid`, which this command started. A
 /// different group means that another node was already running on the same data directory.
 async fn check_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {
-    control_client.get_bytes("/readyz").await?;
+    if let Err(failure) = control_client.get_bytes("/readyz").await
+        && !failure.has_code("standby")
+    {
+        return Err(failure);
+    }
     let status: Status = control_client.get("/v1/status").await?;
     let worker_pid = i32::try_from(status.worker_pid).ok();
 

@@ -559,14 +559,11 @@ impl Repair {
         }
     }
 
-    /// Whether every backup chain has saved this tombstone. If the tombstone were purged earlier, a
-    /// restore would bring the deleted value back. May block on disk I/O.
+    /// Whether every backup chain and the standby have this tombstone. If it were purged earlier, a
+    /// restore or a takeover would bring the deleted value back. May block on disk I/O.
     fn is_backed_up(&self, key: &IndexKey, fingerprint: u64) -> bool {
         let state = self.control.state();
-        let backup_positions = state
-            .sections
-            .backup_chains
-            .positions_of(self.cluster.identity.node);
+        let backup_positions = state.retained_positions(self.cluster.identity.node);
         self.store
             .is_in_every_backup_chain(key, fingerprint, backup_positions)
             .is_ok_and(|is_saved| is_saved)

@@ -69,6 +69,8 @@ pub fn manual_url(code: Code) -> &'static str {
         | Code::SinkParked
         | Code::LogFull
         | Code::SiteFailing
+        | Code::StandbyBehind
+        | Code::UnsentWrites
         | Code::SiteClockSkew => "/manual/operation/alarms#sinks-and-the-second-site",
     }
 }

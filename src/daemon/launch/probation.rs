@@ -146,7 +146,7 @@ async fn check_health(
     trial: &Trial,
     baseline_counts: (u64, u64),
 ) -> Result<(), ProbationError> {
-    check_ready(client)
+    let serves_data = check_ready(client)
         .await
         .map_err(ProbationError::NoLongerReady)?;
     if worker_pid(client).await? != initial_worker_pid {
@@ -161,6 +161,10 @@ async fn check_health(
             mib: resident_bytes >> 20,
             previous_mib: trial.previous_memory_bytes >> 20,
         });
+    }
+
+    if !serves_data {
+        return Ok(());
     }
 
     let (requests, errors) = request_and_error_counts(&get_text(client, "/metrics").await?);
@@ -193,11 +197,13 @@ async fn get_json(client: &Client, path: &str) -> Result<Value, ProbationError> 
     })
 }
 
-/// Checks `/readyz`. A node that an operator has drained (taken out of service) counts as ready.
-async fn check_ready(client: &Client) -> Result<(), Failure> {
+/// Checks `/readyz`. A node that an operator has drained (taken out of service) counts as ready,
+/// and so does a node of a closed site, such as a standby. Returns false for the latter.
+async fn check_ready(client: &Client) -> Result<bool, Failure> {
     match get_text(client, "/readyz").await {
+        Err(failure) if failure.has_code("standby") => Ok(false),
         Err(failure) if !failure.has_code("draining") => Err(failure),
-        Ok(_) | Err(_) => Ok(()),
+        Ok(_) | Err(_) => Ok(true),
     }
 }
 

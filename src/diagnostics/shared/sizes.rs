@@ -161,6 +161,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
         operations: _,
         backup_chains: _,
         backup_histories: _,
+        standby: _,
         rolled_back_package: _,
         last_full_restore_ms: _,
         first_bucket_scoped_by_name: _,

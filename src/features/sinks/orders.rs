@@ -211,12 +211,7 @@ impl SinkService {
             let event = change_with_map_record
                 .filter(|((), change)| change.payload_bytes() <= LISTED_EVENT_BYTES_MAX)
                 .map(|((), change)| {
-                    event::render(
-                        self.cluster.identity.cluster,
-                        id,
-                        &bucket_feed.bucket,
-                        &change,
-                    )
+                    event::render(self.event_source(), id, &bucket_feed.bucket, &change)
                 });
 
             views.push(ParkedView {

@@ -111,7 +111,7 @@ impl SinkService {
             let remaining = deadline.saturating_duration_since(time::mono());
             if batch_id.is_some() || remaining.is_zero() || self.cluster.is_draining_or_stopping() {
                 let events = changes.iter().map(|(id, bucket, change)| {
-                    event::render(self.cluster.identity.cluster, *id, bucket, change)
+                    event::render(self.event_source(), *id, bucket, change)
                 });
                 return Ok(BatchView {
                     batch_id,

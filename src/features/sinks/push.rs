@@ -414,7 +414,7 @@ impl Sender {
                 .iter()
                 .find(|bucket_feed| bucket_feed.id == entry.0)?
                 .bucket;
-            let json = event::render(service.cluster.identity.cluster, entry.1, bucket, &change);
+            let json = event::render(service.event_source(), entry.1, bucket, &change);
             Some(RenderedEvent {
                 entry,
                 json,

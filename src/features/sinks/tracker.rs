@@ -441,19 +441,31 @@ impl Worker<Option<MonotonicTime>> for SinkService {
 
         let repair_count = self.store.damage().repair_count();
         self.load_backlog(started_at).await;
-        let work = async {
+
+        // A closed site delivers nothing, but still removes what the primary has delivered.
+        let is_open = self.control.check_site_is_open().is_ok();
+        let deliver = async {
+            if !is_open {
+                return;
+            }
             tokio::join!(
                 self.run_assignment_loop(started_at),
                 self.run_save_loop(),
-                self.run_removal_loop(),
-                self.rescan_after_repairs(repair_count),
                 self.run_push_senders(),
                 self.run_copy_loop(),
                 self.outboxes.run_scan_loop(),
                 self.outboxes.run_logging_loop(),
+            );
+        };
+        let work = async {
+            tokio::join!(
+                self.run_removal_loop(),
+                self.rescan_after_repairs(repair_count),
+                deliver
             )
         };
         tokio::select! {
+            () = self.control.wait_for_site(!is_open) => {}
             () = async { while has_sinks() && control_changes.changed().await.is_ok() {} } => {}
             _never = Box::pin(work) => {}
         }

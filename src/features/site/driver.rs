@@ -143,7 +143,7 @@ impl SiteService {
                     ),
                 },
             });
-            sleep(STATUS_REPORT_INTERVAL.max(connection.retry_after)).await;
+            sleep(STATUS_REPORT_INTERVAL.max(connection.dialer.retry_after)).await;
         }
     }
 

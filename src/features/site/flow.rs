@@ -111,7 +111,7 @@ impl<'s> LinkFlow<'s> {
     }
 
     pub(super) fn retry_after(&self) -> Duration {
-        self.connection.retry_after
+        self.connection.dialer.retry_after
     }
 
     /// Sends one log batch.
@@ -238,7 +238,7 @@ impl<'s> LinkFlow<'s> {
                 Ok(keys_to_resend)
             }
             failure => {
-                if self.connection.may_be_too_large() {
+                if self.connection.dialer.may_be_too_large() {
                     self.sizer.record_failure(batch_size, duration_ms);
                     self.remote_purge_floors = None;
                 }
@@ -298,7 +298,7 @@ impl<'s> LinkFlow<'s> {
                     ..
                 }) => (object_batch, remaining_keys) = (next_object_batch, next_remaining_keys),
                 failure => {
-                    if self.connection.may_be_too_large() {
+                    if self.connection.dialer.may_be_too_large() {
                         self.shrink_batches(key_count);
                     }
 
@@ -354,7 +354,7 @@ impl<'s> LinkFlow<'s> {
             // An earlier attempt of this call lost its response, possibly because that response was
             // too large. The changes in the lost response are still leased, so the retry may have
             // succeeded only because its reply was empty. Shrink the batches despite the success.
-            Ok(Reply::Objects { .. }) if self.connection.has_lost_response => {
+            Ok(Reply::Objects { .. }) if self.connection.dialer.has_lost_response => {
                 self.unconfirmed_batch_id = None;
                 self.shrink_batches(entries_max);
             }
@@ -380,7 +380,7 @@ impl<'s> LinkFlow<'s> {
                     time::millis(started_at.elapsed()),
                 );
             }
-            Err(_) if self.connection.may_be_too_large() => self.shrink_batches(entries_max),
+            Err(_) if self.connection.dialer.may_be_too_large() => self.shrink_batches(entries_max),
             // The other site refused the fetch, or sent an unexpected reply. Leave the confirmation
             // out of the next fetch, in case it was the cause.
             Ok(_) | Err(_) => self.unconfirmed_batch_id = None,

@@ -10,9 +10,9 @@ use parking_lot::MutexGuard;
 use serde_json::json;
 
 use super::SiteService;
-use super::line::ERROR_CHARS_MAX;
 use super::view::LinkState;
 use super::view::{Backlog, LinkView, OpenInvite, SiteView};
+use crate::dialer::ERROR_CHARS_MAX;
 use crate::sinks::view::SinkView;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::{self, MonotonicTime, WallTime};

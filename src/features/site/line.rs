@@ -1,144 +1,31 @@
-//! An HTTP connection to the other site, a cluster with which this one replicates buckets. It
-//! connects to one of that site's machines, and tries the next machine after a failure.
-//!
-//! A remote address is used only if it is in this machine's allowlist, the `may_call` setting.
+//! Calls the other site of a two-way link, at the newest format level that both sites accept.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use rustls::pki_types::CertificateDer;
-use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{SiteService, other_site_error};
+use super::SiteService;
+use crate::dialer::{Dialer, IDLE_TIMEOUT, other_site_error};
 use ringfort_base::id::ClusterId;
 use ringfort_base::time;
-use ringfort_net::call::session::{BufferedResponse, Session, SessionError};
-use ringfort_net::call::{ConnectError, Endpoint};
-use ringfort_net::client::Stream;
-use ringfort_net::roots;
 use ringfort_proto::level::FormatLevel;
 use ringfort_proto::site::DialConfig;
-use ringfort_proto::site::exchange::{self, Call, EXCHANGE_PATH, Frame, MESSAGE_BYTES_MAX, Reply};
+use ringfort_proto::site::exchange::{self, Call, EXCHANGE_PATH, Frame, Reply};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::settings::calls::{CallError, IsolatedCopyError, OutboundConnector};
 
-/// A call fails if the other site sends no data for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long this site uses `BASE_FORMAT_LEVEL` after the other site has refused a newer format
 /// level. It then tries the newer level again, in case the other site has been upgraded.
 const FORMAT_RETRY_DELAY: Duration = Duration::from_secs(3600);
-const ADDRESSES_MAX: usize = 16;
-const ADDRESS_BYTES_MAX: usize = 300;
-/// Error texts from the other site are truncated to this many characters.
-pub(super) const ERROR_CHARS_MAX: usize = 600;
-/// A host name that is in every machine certificate issued by a cluster. The TLS client verifies
-/// this name instead of the address, so connections also work through a NAT.
-const MACHINE_TLS_NAME: &str = "localhost";
-
-/// Why a list of site addresses is invalid.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum AddressError {
-    #[error("give 1 to {ADDRESSES_MAX}")]
-    WrongCount,
-    #[error("write each as https://host.example:7480")]
-    Malformed,
-}
-
-/// Why a request to a machine of the other site got no response.
-#[derive(Debug, thiserror::Error)]
-pub enum SiteConnectionError {
-    #[error(transparent)]
-    Isolated(#[from] IsolatedCopyError),
-    #[error(transparent)]
-    Connect(#[from] CallError),
-    /// The machine's certificate is not signed by the certificate authority in the other site's
-    /// invite.
-    #[error(
-        "{0}; a proxy must not inspect this connection; if that site has replaced its authority, link again"
-    )]
-    UnknownIssuer(#[source] ConnectError),
-    #[error(transparent)]
-    Handshake(#[from] hyper::Error),
-    #[error(transparent)]
-    Session(#[from] SessionError),
-}
-
 pub(super) struct SiteConnection<'s> {
     site: &'s SiteService,
     remote_cluster: ClusterId,
-    dial_config: DialConfig,
-    /// The index of the address to try next.
-    next_address_index: usize,
-    session: Option<Session>,
-    /// The HTTP status with which the last call was refused.
-    pub(super) refusal_status: Option<StatusCode>,
-    /// The `Retry-After` delay of the last refusal.
-    pub(super) retry_after: Duration,
-    /// Whether an attempt of the last call got no response, even if a later attempt succeeded.
-    pub(super) has_lost_response: bool,
+    pub(super) dialer: Dialer,
     /// The newest format level (data format version) that both sites accept, as of the last reply.
     pub(super) format_level: FormatLevel,
     /// When the other site last refused this site's newest format level.
     format_refused_at: Option<Instant>,
-}
-
-/// Returns the `HOST:PORT` part of an address, which is the form that `may_call` uses.
-fn host_and_port(address: &str) -> Option<&str> {
-    let without_scheme = address
-        .strip_prefix("https://")
-        .or_else(|| address.strip_prefix("http://"))?;
-    let has_port = without_scheme
-        .rsplit_once(':')
-        .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    (has_port && !without_scheme.contains(['/', '?', '#'])).then_some(without_scheme)
-}
-
-/// Validates the form of the addresses, and returns them without a trailing slash.
-pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, AddressError> {
-    if !(1..=ADDRESSES_MAX).contains(&addresses.len()) {
-        return Err(AddressError::WrongCount);
-    }
-
-    let validate = |address: &String| {
-        let address = address.trim().trim_end_matches('/');
-
-        // Require HTTPS, except for localhost. `Endpoint::new` accepts only localhost and the hosts
-        // in `allowlist`, so put the host into that list only if the address uses HTTPS.
-        let allowlist = host_and_port(address)
-            .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
-        let is_valid = address.len() <= ADDRESS_BYTES_MAX
-            && allowlist.is_some_and(|hosts| Endpoint::new(address, &hosts).is_ok());
-        is_valid
-            .then(|| address.to_owned())
-            .ok_or(AddressError::Malformed)
-    };
-    addresses.iter().map(validate).collect()
-}
-
-/// Returns the valid addresses among `urls`, at most [`ADDRESSES_MAX`] of them.
-pub(super) fn usable_addresses(urls: impl Iterator<Item = String>) -> Vec<String> {
-    urls.filter(|url| validate_addresses(std::slice::from_ref(url)).is_ok())
-        .take(ADDRESSES_MAX)
-        .collect()
-}
-
-fn refusal_message(status: StatusCode, response_body: &[u8]) -> String {
-    if status == StatusCode::UNAUTHORIZED {
-        return "the other site does not know this link; run `ringfort site rm` here, or link again".to_owned();
-    }
-
-    let problem: Value = serde_json::from_slice(response_body).unwrap_or_default();
-    let detail = problem
-        .get("detail")
-        .and_then(Value::as_str)
-        .unwrap_or(status.as_str());
-    format!(
-        "the other site answers: {}",
-        detail.chars().take(ERROR_CHARS_MAX).collect::<String>()
-    )
 }
 
 impl<'s> SiteConnection<'s> {
@@ -150,22 +37,15 @@ impl<'s> SiteConnection<'s> {
         Self {
             site,
             remote_cluster,
-            dial_config: dial_config.clone(),
-            next_address_index: 0,
-            session: None,
-            refusal_status: None,
-            retry_after: Duration::ZERO,
-            has_lost_response: false,
+            dialer: Dialer::new(
+                site.settings.clone(),
+                &site.cluster.identity.name,
+                dial_config,
+                (EXCHANGE_PATH, "run `ringfort site rm` here, or link again"),
+            ),
             format_level: exchange::BASE_FORMAT_LEVEL,
             format_refused_at: None,
         }
-    }
-
-    /// Returns whether the last call may have failed because of its size. This is the case if the
-    /// call got no response, or a status that proxies return for large or slow requests.
-    pub(super) fn may_be_too_large(&self) -> bool {
-        self.refusal_status
-            .is_none_or(|status| matches!(status.as_u16(), 408 | 413 | 502 | 504))
     }
 
     /// Like [`Self::call`], but with a total `time_limit` for all attempts. The first attempt may
@@ -210,11 +90,9 @@ impl<'s> SiteConnection<'s> {
             },
             call,
         );
-        let reply = self
-            .try_each_address(frame.encode().into(), idle_timeout)
-            .await;
+        let reply = self.exchange(frame.encode().into(), idle_timeout).await;
 
-        if self.refusal_status != Some(StatusCode::UNPROCESSABLE_ENTITY)
+        if self.dialer.refusal_status != Some(StatusCode::UNPROCESSABLE_ENTITY)
             || frame.level <= self.format_level
         {
             return reply;
@@ -222,72 +100,16 @@ impl<'s> SiteConnection<'s> {
 
         self.format_refused_at = Some(time::mono());
         frame.level = exchange::BASE_FORMAT_LEVEL;
-        self.try_each_address(frame.encode().into(), idle_timeout)
-            .await
+        self.exchange(frame.encode().into(), idle_timeout).await
     }
 
-    /// Tries the addresses in turn until one responds with success or a 4xx status. A failure after
-    /// connecting also moves on to the next address, because a forwarded port may accept
-    /// connections while the machine behind it is down.
-    async fn try_each_address(
-        &mut self,
-        body: Bytes,
-        idle_timeout: Duration,
-    ) -> Result<Reply, NodeError> {
-        let mut last_refusal = None;
-        let mut connect_failure = None;
-        self.refusal_status = None;
-        self.retry_after = Duration::ZERO;
-        self.has_lost_response = false;
-
-        // An existing connection gets one extra attempt, because the other end may have closed it
-        // while it was idle.
-        for _ in 0..self.dial_config.addresses.len() + usize::from(self.session.is_some()) {
-            match self.post(body.clone(), idle_timeout).await {
-                Ok(None) => {}
-                Ok(Some(response)) if response.status.is_success() => {
-                    self.refusal_status = None;
-                    self.retry_after = Duration::ZERO;
-                    return self.decode_reply(&response.body);
-                }
-                Ok(Some(BufferedResponse {
-                    status,
-                    body,
-                    retry_after,
-                })) => {
-                    self.refusal_status = Some(status);
-                    self.retry_after = retry_after.unwrap_or_default();
-                    last_refusal = Some(refusal_message(status, &body));
-                    if status.is_client_error() {
-                        break;
-                    }
-                }
-                Err(error) => {
-                    connect_failure = Some(format!("the other site is not reached: {error}"))
-                }
-            }
-        }
-
-        if let Some(reason) = last_refusal.or(connect_failure) {
-            return Err(other_site_error(reason));
-        }
-
-        // No address was tried, because `may_call` allows none of them.
-        let hosts: Vec<&str> = self
-            .dial_config
-            .addresses
-            .iter()
-            .filter_map(|address| host_and_port(address))
-            .collect();
-        Err(other_site_error(format!(
-            "{} may not call the other site; put `may_call = {hosts:?}` into ringfort.toml on each machine, and run \
-             `ringfort config reload`",
-            self.site.cluster.identity.name
-        )))
+    async fn exchange(&mut self, body: Bytes, idle_timeout: Duration) -> Result<Reply, NodeError> {
+        let response_body = self.dialer.try_each_address(body, idle_timeout).await?;
+        self.decode_reply(&response_body)
+            .inspect_err(|_| self.dialer.disconnect())
     }
 
     fn decode_reply(&mut self, response_body: &[u8]) -> Result<Reply, NodeError> {
-        let session = self.session.take();
         let frame = Frame::<Reply>::decode(response_body)
             .map_err(|error| other_site_error(error.to_string()))?;
         if frame.sender_cluster != self.remote_cluster {
@@ -297,105 +119,7 @@ impl<'s> SiteConnection<'s> {
             )));
         }
 
-        self.session = session;
         self.format_level = frame.level;
         Ok(frame.body)
-    }
-
-    /// Posts `body` over the existing connection. Without one, connects to the next address.
-    /// Returns `None` if `may_call` does not allow that address.
-    async fn post(
-        &mut self,
-        body: Bytes,
-        idle_timeout: Duration,
-    ) -> Result<Option<BufferedResponse>, SiteConnectionError> {
-        let mut session = if let Some(session) = self.session.take() {
-            session
-        } else {
-            let address = self
-                .dial_config
-                .addresses
-                .get(self.next_address_index)
-                .cloned()
-                .unwrap_or_default();
-            self.next_address_index =
-                (self.next_address_index + 1) % self.dial_config.addresses.len();
-            let endpoint = Endpoint::new(
-                &format!("{address}{EXCHANGE_PATH}"),
-                &self.site.settings.borrow().outbound_allowlist,
-            );
-            let Ok(mut endpoint) = endpoint else {
-                return Ok(None);
-            };
-
-            let connector = Arc::clone(&self.site.settings.borrow().outbound);
-            let stream = connect(&connector, &self.dial_config, &mut endpoint).await?;
-            Session::open(endpoint, stream).await?
-        };
-        let response = session
-            .post(
-                self.dial_config.secret.reveal(),
-                body,
-                MESSAGE_BYTES_MAX,
-                idle_timeout,
-            )
-            .await;
-
-        let response = response.inspect_err(|_| self.has_lost_response = true)?;
-        self.session = response.status.is_success().then_some(session);
-        Ok(Some(response))
-    }
-}
-
-/// Connects to a machine of the other site.
-pub async fn connect(
-    connector: &OutboundConnector,
-    dial_config: &DialConfig,
-    endpoint: &mut Endpoint,
-) -> Result<Box<dyn Stream>, SiteConnectionError> {
-    let Some(ca_certificate) = &dial_config.ca_certificate else {
-        return Ok(connector.connect(endpoint).await?);
-    };
-
-    connector.check_allowed()?;
-    connector.apply_proxy(endpoint);
-    let trusted_roots = roots::build_store(vec![CertificateDer::from(ca_certificate.0.to_vec())]);
-    Box::pin(endpoint.connect_with_tls_name(MACHINE_TLS_NAME, trusted_roots))
-        .await
-        .map_err(|error| {
-            if matches!(error, ConnectError::UnknownIssuer { .. }) {
-                SiteConnectionError::UnknownIssuer(error)
-            } else {
-                SiteConnectionError::Connect(error.into())
-            }
-        })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::validate_addresses;
-
-    #[test]
-    fn an_address_needs_a_port_and_https_unless_it_is_local() {
-        let validate = |address: &str| {
-            validate_addresses(&[address.to_owned()])
-                .ok()
-                .map(|addresses| addresses.concat())
-        };
-        assert_eq!(
-            validate("https://a.example:7480/").as_deref(),
-            Some("https://a.example:7480")
-        );
-        assert!(validate("http://127.0.0.1:7480").is_some());
-        assert!(validate("https://[2001:db8::1]:443").is_some());
-        for invalid_address in [
-            "http://a.example:7480",
-            "https://a.example",
-            "https://a.example:1/x",
-            "https://u@a.example:1",
-            "",
-        ] {
-            assert_eq!(validate(invalid_address), None, "{invalid_address}");
-        }
     }
 }

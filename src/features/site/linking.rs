@@ -6,15 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
-use super::line::{self, SiteConnection};
+use super::line::SiteConnection;
 use super::view::{InviteRequest, Invited, LinkRequest};
 use super::{SiteService, other_site_error, unexpected_response_error};
+use crate::dialer;
 use crate::errors::invalid_field_error;
 use crate::kv_requests::all_keys;
-use ringfort_base::codec::{self, Blob};
+use ringfort_base::codec;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::units;
 use ringfort_proto::access::scope::Need;
@@ -99,32 +98,14 @@ impl SiteService {
         let expires_ms = self.cluster.earliest_time_ms()
             + bounded_duration_ms("ttl", request.ttl.as_deref(), DEFAULT_INVITE_TTL_MS)?;
 
-        let mut addresses = request.addresses;
-        if addresses.is_empty() {
-            addresses = line::usable_addresses(
-                state
-                    .members
-                    .keys()
-                    .filter_map(|node| state.member(*node)?.url.clone()),
-            );
-        }
-
-        let addresses = line::validate_addresses(&addresses)
-            .map_err(|error| invalid_field_error("addresses", error))?;
-
-        let is_certificate_cluster_issued = self
-            .settings
-            .borrow()
-            .certificate
-            .as_ref()
-            .is_some_and(|certificate| certificate.is_own());
-        let ca_certificate_der = if is_certificate_cluster_issued {
-            CertificateDer::from_pem_slice(authority.pem.as_bytes()).ok()
-        } else {
-            None
-        };
-
         let secret = codec::base64url(&random_secret()?);
+        let dial_config = dialer::own_dial_config(
+            &state,
+            &self.settings.borrow(),
+            authority,
+            request.addresses,
+            Secret::new(secret.clone()),
+        )?;
         let open_invite = Invite {
             secret_hash: invite::hash_secret(&secret),
             expires_ms,
@@ -134,11 +115,6 @@ impl SiteService {
             .submit(caller, Command::Site(SiteCommand::Invite(open_invite)))
             .await?;
 
-        let dial_config = DialConfig {
-            addresses,
-            ca_certificate: ca_certificate_der.map(|der| Blob(der.to_vec().into())),
-            secret: Secret::new(secret),
-        };
         let link_command = SiteInviteCode {
             cluster: self.cluster.identity.cluster,
             dial_config,
@@ -173,7 +149,7 @@ impl SiteService {
         } else {
             &request.addresses
         };
-        invite_dial_config.addresses = line::validate_addresses(addresses)
+        invite_dial_config.addresses = dialer::validate_addresses(addresses)
             .map_err(|error| invalid_field_error("addresses", error))?;
 
         self.control.raft.catch_up().await?;
@@ -370,7 +346,7 @@ impl SiteService {
                     return Ok((connection, terms.reversed(), buckets));
                 }
                 Ok(_) => return Err(unexpected_response_error()),
-                Err(_) if connection.refusal_status == Some(StatusCode::UNAUTHORIZED) => {}
+                Err(_) if connection.dialer.refusal_status == Some(StatusCode::UNAUTHORIZED) => {}
                 Err(error) => return Err(error),
             }
         }

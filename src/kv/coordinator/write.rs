@@ -590,6 +590,13 @@ impl CoordinatedWrite {
 
     fn respond(&mut self, kv: &Keys, answer: write::Answer) {
         let result = match answer {
+            // The last snapshot before a switch may have missed a write that completes after this
+            // node has closed.
+            write::Answer::Ok { acked_by }
+                if !kv.view().state.accepts_writes_to(self.request.key.bucket()) =>
+            {
+                Err(NodeError::OutcomeUnknown { acked_by })
+            }
             write::Answer::Ok { acked_by } => {
                 let update = &self.request.update;
                 let context = self.version.context.clone();

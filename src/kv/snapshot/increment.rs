@@ -61,8 +61,18 @@ type Copies = BTreeMap<IndexKey, Vec<(NodeId, Option<StoredCopy>)>>;
 /// The nodes that did not respond, or whose responses were invalid.
 struct FailedNodes(Vec<NodeId>);
 
+/// Who receives an increment.
+enum Receiver {
+    Backup,
+    /// A standby, which may want only the keys after `after`.
+    Standby {
+        after: Option<WireKey>,
+    },
+}
+
 /// Reads one increment from a snapshot, batch by batch.
 pub struct Increment {
+    receiver: Receiver,
     kv: Keys,
     snapshot: Arc<Snapshot>,
     previous_cursor: Cursor,
@@ -71,6 +81,8 @@ pub struct Increment {
     /// The nodes that have not failed, and how far each has listed its changes.
     nodes: BTreeMap<NodeId, ListingProgress>,
     pending: BTreeMap<IndexKey, PendingKey>,
+    /// The batches so far cover the keys up to this one.
+    last_key: Option<IndexKey>,
 }
 
 impl Increment {
@@ -86,7 +98,47 @@ impl Increment {
                 .map(|node| (*node, ListingProgress::Nothing))
                 .collect(),
             pending: BTreeMap::new(),
+            last_key: None,
+            receiver: Receiver::Backup,
         }
+    }
+
+    /// An increment for a standby. It includes the chunks of files, and starts after the key `after`.
+    pub fn for_standby(
+        kv: &Keys,
+        snapshot: &Arc<Snapshot>,
+        previous_cursor: Cursor,
+        after: Option<WireKey>,
+    ) -> Self {
+        Self {
+            receiver: Receiver::Standby { after },
+            ..Self::new(kv, snapshot, previous_cursor)
+        }
+    }
+
+    /// The position of each node at the snapshot. A later increment from there has only the changes
+    /// after the snapshot.
+    pub async fn positions(kv: &Keys, snapshot: &Arc<Snapshot>) -> Result<Cursor, NodeError> {
+        let mut increment = Self::new(kv, snapshot, Cursor::new());
+        if let Err(failed_nodes) = increment.fetch_pages(&ListingProgress::Nothing).await {
+            increment.exclude_nodes(failed_nodes)?;
+        }
+        Ok(increment.next_cursor)
+    }
+
+    /// The last key that the batches so far cover, and a cursor that is valid for the keys up to it.
+    pub fn progress(&self) -> Option<(&IndexKey, &Cursor)> {
+        self.last_key.as_ref().map(|key| (key, &self.next_cursor))
+    }
+
+    /// Whether every member of the cluster has taken part so far.
+    pub fn has_all_members(&self) -> bool {
+        let state = &self.snapshot.view.state;
+        let mut members = state
+            .members
+            .keys()
+            .filter(|node| state.member(**node).is_some());
+        members.all(|node| self.nodes.contains_key(node))
     }
 
     /// Returns the next changed keys of the buckets that `is_wanted` accepts, deleted keys
@@ -191,7 +243,14 @@ impl Increment {
         let fetch = |node: NodeId| async move {
             let request = match frontier {
                 ListingProgress::Nothing => {
-                    IncrementRequest::FirstPage(this.previous_cursor.get(&node).copied())
+                    let since = this.previous_cursor.get(&node).copied();
+                    match &this.receiver {
+                        Receiver::Backup => IncrementRequest::FirstPage(since),
+                        Receiver::Standby { after } => IncrementRequest::FirstPageForStandby {
+                            since,
+                            after: after.clone(),
+                        },
+                    }
                 }
                 ListingProgress::Until(_) | ListingProgress::All => IncrementRequest::NextPage,
             };
@@ -331,6 +390,7 @@ impl Increment {
             let Some((key, pending_key)) = self.pending.pop_first() else {
                 break;
             };
+            self.last_key = Some(key.clone());
             let changed_key = ChangedKey(&pending_key.replicas);
             let object = objects.remove(&key);
             let merged_fingerprint = match &object {

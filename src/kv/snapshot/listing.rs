@@ -37,9 +37,9 @@ pub(super) struct OpenListing {
     buckets: BTreeSet<BucketId>,
 }
 
-/// The buckets whose changes are listed. Buckets of file chunks are left out, because a file's
+/// The buckets whose changes a backup lists. Buckets of file chunks are left out, because a file's
 /// metadata row changes whenever its content does.
-fn listed_buckets(view: &View) -> BTreeSet<BucketId> {
+fn buckets_for_backup(view: &View) -> BTreeSet<BucketId> {
     let state = &view.state;
     let mut buckets: BTreeSet<_> = state.buckets.values().map(|bucket| bucket.id).collect();
     for bucket in state.buckets.values() {
@@ -50,6 +50,12 @@ fn listed_buckets(view: &View) -> BTreeSet<BucketId> {
     buckets
 }
 
+fn buckets_for_standby(view: &View) -> BTreeSet<BucketId> {
+    let staging_id = view.state.staging_bucket_id();
+    let ids = view.state.buckets.values().map(|bucket| bucket.id);
+    ids.filter(|id| Some(*id) != staging_id).collect()
+}
+
 impl LocalSnapshot {
     pub(super) fn respond(
         &self,
@@ -58,13 +64,14 @@ impl LocalSnapshot {
     ) -> Result<IncrementResponse, NodeError> {
         match request {
             IncrementRequest::FirstPage(since) => {
-                let (position, entries) = store.list_changes(&self.data, since)?;
-                let buckets = listed_buckets(&self.view);
-                self.next_page(OpenListing {
-                    position,
-                    entries,
-                    buckets,
-                })
+                self.first_page(store, since, &[], buckets_for_backup(&self.view))
+            }
+            IncrementRequest::FirstPageForStandby { since, after } => {
+                let after = after
+                    .map(|key| key.to_index_key().ok_or(NodeError::Unconfirmed))
+                    .transpose()?;
+                let after = after.as_ref().map_or(&[][..], IndexKey::as_bytes);
+                self.first_page(store, since, after, buckets_for_standby(&self.view))
             }
             IncrementRequest::NextPage => {
                 let listing = self.listing.lock().take();
@@ -74,6 +81,21 @@ impl LocalSnapshot {
                 self.read_copies(&keys, with_objects)
             }
         }
+    }
+
+    fn first_page(
+        &self,
+        store: &DiskStore,
+        since: Option<Position>,
+        after: &[u8],
+        buckets: BTreeSet<BucketId>,
+    ) -> Result<IncrementResponse, NodeError> {
+        let (position, entries) = store.list_changes(&self.data, since, after)?;
+        self.next_page(OpenListing {
+            position,
+            entries,
+            buckets,
+        })
     }
 
     fn next_page(&self, mut listing: OpenListing) -> Result<IncrementResponse, NodeError> {
@@ -88,14 +110,15 @@ impl LocalSnapshot {
         while let Some(entry) = listing.entries.next() {
             let entry = entry.map_err(StoreError::from)?;
             let key = IndexKey::from_validated(&entry.key);
-            if let Some((seqno, object)) = &entry.change
+            if let Some((seqno, tree_entry)) = entry.change
                 && listing.buckets.contains(&key.bucket())
             {
+                let object = self.data.resolve(&key, tree_entry)?;
                 page_bytes += entry.key.len() + ENTRY_OVERHEAD_BYTES;
                 page.changes.push(ListedChange {
                     key: WireKey::from(&key),
-                    seqno: *seqno,
-                    fingerprint: fingerprint_of(&key, object)?,
+                    seqno,
+                    fingerprint: fingerprint_of(&key, &object)?,
                     object_bytes: object.len() as u64,
                 });
             }

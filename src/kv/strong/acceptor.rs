@@ -144,6 +144,11 @@ impl Acceptor {
             return Err(StrongResponse::Failed);
         }
 
+        // On a standby, even a promise could outrank the primary's later writes to the key.
+        if !matches!(step, PaxosStep::Read { .. }) && !view.state.accepts_writes_to(key.bucket()) {
+            return Err(StrongResponse::Failed);
+        }
+
         let vote_result = match step {
             PaxosStep::Read { known_ballot } => self.store.read(&key).map(|stored_cell| {
                 let sender_has_cell = known_ballot.is_some()

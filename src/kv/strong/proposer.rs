@@ -603,7 +603,19 @@ impl KeyQueue {
         }
     }
 
-    fn finish_request(&mut self, ticket: Ticket, outcome: ProposalOutcome) {
+    fn finish_request(&mut self, ticket: Ticket, mut outcome: ProposalOutcome) {
+        // The last snapshot before a switch may have missed a proposal that is chosen after this node
+        // has closed.
+        if matches!(outcome, ProposalOutcome::Done(_))
+            && !self
+                .strong
+                .control
+                .state()
+                .accepts_writes_to(self.key.bucket())
+        {
+            outcome = ProposalOutcome::Unknown;
+        }
+
         if self.proposal.is_read_only {
             let now = MonotonicTime::now();
             self.reads_paused_until = now

@@ -33,6 +33,7 @@ const CONNECTIONS: Page = ("/settings/connections", "Settings › Connections");
 const REFUSED_REQUESTS: Page = ("/refused", "Diagnostics › Outcomes › Refused requests");
 const SINKS: Page = ("/sinks", "Data › Sinks");
 const SECOND_SITE: Page = ("/site", "Machines › Second site");
+const STANDBY: Page = ("/standby", "Machines › Standby");
 const LOGS: Page = ("/logs", "Diagnostics › Logs");
 const CONFIGURATION: Page = ("/settings/configuration", "Settings › Configuration");
 const UPDATES: Page = ("/settings/updates", "Settings › Updates");
@@ -122,6 +123,9 @@ fn page_and_advice(code: Code) -> (Page, &'static str) {
             SECOND_SITE,
             "Read the link's last error. If the other site is gone for good, remove the link.",
         ),
+        Code::StandbyBehind | Code::UnsentWrites => {
+            (STANDBY, "Run `ringfort standby` on a machine of each site.")
+        }
         Code::SavesFenced => (DATA, "The register's page lists such states."),
         Code::JobsDead | Code::QueueUnattended => (QUEUES, "See why on the queue's page."),
         Code::IndexFailing | Code::FileBucketFailing => {

@@ -148,6 +148,8 @@ fn rules_for_raised_alarm(code: Code) -> Vec<CauseRule> {
         | Code::SignOnFailing
         | Code::SyslogFailing
         | Code::SiteFailing
+        | Code::StandbyBehind
+        | Code::UnsentWrites
         | Code::SiteClockSkew
         | Code::SavesFenced
         | Code::IndexFailing
@@ -265,6 +267,8 @@ fn rules_for_cleared_alarm(code: Code) -> Vec<CauseRule> {
         | Code::SignOnFailing
         | Code::SyslogFailing
         | Code::SiteFailing
+        | Code::StandbyBehind
+        | Code::UnsentWrites
         | Code::SiteClockSkew
         | Code::SourceFailed
         | Code::SinkBehind

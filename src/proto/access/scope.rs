@@ -138,6 +138,27 @@ pub enum Need {
 }
 
 impl Need {
+    /// Whether a route with this need serves stored data, which only an open primary does.
+    pub fn concerns_data(self) -> bool {
+        match self {
+            Self::ReadValues
+            | Self::WriteValues
+            | Self::AnyValues
+            | Self::ReadData
+            | Self::Data
+            | Self::ReadRoutes
+            | Self::Routes => true,
+            Self::Nothing
+            | Self::Observe
+            | Self::Metrics
+            | Self::Operate
+            | Self::Admin
+            | Self::SignedIn
+            | Self::NodeOwner
+            | Self::SecondSite => false,
+        }
+    }
+
     /// The scopes that satisfy this need; any one of them is enough. Empty if the caller must prove
     /// its identity instead (`NodeOwner`, `SecondSite`).
     pub fn scopes(self) -> &'static [Scope] {

@@ -76,6 +76,7 @@ impl State {
             | Command::AddCacheInvalidationBucket
             | Command::BeginBranch { .. }
             | Command::BackupChain(_)
+            | Command::Standby(_)
             | Command::StopPresence { .. }
             | Command::App(_)
             | Command::Hub(_)

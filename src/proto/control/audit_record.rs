@@ -22,6 +22,7 @@ use crate::resource::ResourceKind::{
 };
 use crate::site::SiteCommand;
 use crate::sources::state::SourceCommand;
+use crate::standby::StandbyCommand;
 use crate::tasks::state::{self as tasks, TaskCommand};
 
 impl Command {
@@ -125,6 +126,7 @@ impl Command {
             Self::Site(command) => {
                 AuditRecord::from(site_action(command)).with_resources([Resource::SITE])
             }
+            Self::Standby(command) => standby_action(command).into(),
             Self::Schema(command) => schema_record(state, command),
             Self::Fleet(command) => fleet_record(state, command),
             Self::App(command @ AppCommand::SetServer { name, .. }) => app_action(command)
@@ -364,6 +366,28 @@ fn fleet_record(state: &State, command: &FleetCommand) -> AuditRecord {
         FleetCommand::Block { name, .. } => Action::Block.on_resource(Fleet, name),
         FleetCommand::Unblock { name, .. } => Action::Unblock.on_resource(Fleet, name),
         FleetCommand::SetVolume { name, .. } => Action::Change.on_resource(Fleet, name),
+    }
+}
+
+fn standby_action(command: &StandbyCommand) -> Action {
+    match command {
+        StandbyCommand::Invite(_) => Action::Grant,
+        StandbyCommand::Accept { .. } | StandbyCommand::Link { .. } => Action::Create,
+        StandbyCommand::Remove | StandbyCommand::DropUnsent(_) => Action::Remove,
+        StandbyCommand::Close { .. }
+        | StandbyCommand::Reopen { .. }
+        | StandbyCommand::StepDown { .. }
+        | StandbyCommand::BeginRejoin
+        | StandbyCommand::Promote { .. } => Action::Change,
+        StandbyCommand::UpdateContact(_)
+        | StandbyCommand::Confirm { .. }
+        | StandbyCommand::Abandon { .. }
+        | StandbyCommand::RecordChangedKeys(_)
+        | StandbyCommand::RaiseEpochs
+        | StandbyCommand::FinishRejoin { .. }
+        | StandbyCommand::AddStatePart { .. }
+        | StandbyCommand::Commit(_)
+        | StandbyCommand::Merged { .. } => Action::Internal,
     }
 }
 

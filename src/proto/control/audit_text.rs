@@ -89,6 +89,7 @@ impl Command {
             Self::UpdateRestore { .. } => "records the progress of a restore".to_owned(),
             Self::Restore(command) => command.describe(),
             Self::BeginBranch { .. } => "begins to lead the control group".to_owned(),
+            Self::Standby(command) => command.describe(),
             Self::BackupChain(_) => "records the progress of automatic backups".to_owned(),
             Self::AddCacheInvalidationBucket => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => {
@@ -138,6 +139,7 @@ impl Command {
             | Self::SetPassword { .. }
             | Self::AccessAuditOnly
             | Self::Site(_)
+            | Self::Standby(_)
             | Self::Fleet(_)
             | Self::App(_)
             | Self::Trust(_)

@@ -41,6 +41,7 @@ impl Command {
             self,
             Self::BeginBranch { .. }
                 | Self::BackupChain(_)
+                | Self::Standby(_)
                 | Self::IfUnchanged { .. }
                 | Self::Restore(_)
                 | Self::Fleet(FleetCommand::PutWithVolume { .. })
@@ -100,6 +101,8 @@ impl State {
                 new_level.release
             )))
         };
+
+        self.check_standby_reads(new_level.level)?;
 
         let members: Vec<_> = self.current_members().map(|(_, member)| member).collect();
 

@@ -149,17 +149,26 @@ impl State {
 
     fn skip_ids(&mut self) {
         self.next_node_id = self.next_node_id.saturating_add(IDS_SKIPPED);
-        self.next_token_id = self.next_token_id.saturating_add(IDS_SKIPPED);
         self.next_invite_id = self.next_invite_id.saturating_add(IDS_SKIPPED);
         self.next_plan_id = self.next_plan_id.saturating_add(IDS_SKIPPED);
-        self.next_bucket_id = self.next_bucket_id.saturating_add(BUCKET_IDS_SKIPPED);
-
         self.layout.skip_versions(LAYOUT_VERSIONS_SKIPPED);
-        self.tasks.raise_tokens_after_recovery();
-        self.invalidate_fencing_tokens(|_, _| true);
+
+        self.skip_shared_ids();
+        self.skip_fencing_tokens();
+    }
+
+    /// Skips the ids of the resources that a standby shares with its primary.
+    pub(super) fn skip_shared_ids(&mut self) {
+        self.next_token_id = self.next_token_id.saturating_add(IDS_SKIPPED);
+        self.next_bucket_id = self.next_bucket_id.saturating_add(BUCKET_IDS_SKIPPED);
         if self.sections.sinks.last_feed_id > 0 {
             self.sections.sinks.last_feed_id += FEED_IDS_SKIPPED;
         }
+    }
+
+    pub(super) fn skip_fencing_tokens(&mut self) {
+        self.tasks.raise_tokens_after_recovery();
+        self.invalidate_fencing_tokens(|_, _| true);
     }
 }
 

@@ -108,6 +108,12 @@ impl State {
                 .because("this cluster made the invite; run the line on the other cluster"));
         }
 
+        if self.sections.standby.pair.is_some() {
+            return Err(
+                Reason::Conflict.because("a cluster with a standby can have no two-way link")
+            );
+        }
+
         match self.site_link().filter(|link| link.remote_cluster != remote_cluster) {
             Some(link) => Err(Reason::Conflict.because(format!(
                 "there is a link to site {} already, and two sites are the most; if that site is gone, run `ringfort site \

@@ -40,6 +40,7 @@ use crate::secret::Secret;
 use crate::site::Site;
 use crate::sources::definition::TableOptions;
 use crate::sources::state::Sources;
+use crate::standby::Standby;
 use crate::tasks::lives::ProgramSessions;
 use crate::tasks::state::Tasks;
 use ringfort_base::codec::Blob;
@@ -91,6 +92,7 @@ const FLEET_GENERATIONS: u32 = 32;
 const OPERATIONS: u32 = 33;
 const BACKUP_CHAINS: u32 = 34;
 const BACKUP_HISTORIES: u32 = 35;
+const STANDBY: u32 = 36;
 
 /// The parts of the state that are stored as tagged sections.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -153,6 +155,7 @@ pub struct Sections {
     pub operations: Shared<AdminOperations>,
     pub backup_chains: Shared<Chains>,
     pub backup_histories: Shared<BTreeMap<Destination, ChainHistory>>,
+    pub standby: Shared<Standby>,
 }
 
 impl Sections {
@@ -192,6 +195,7 @@ impl Sections {
             operations,
             backup_chains,
             backup_histories,
+            standby,
         } = &state.sections;
         let program_sessions = &*state.tasks.sessions;
         let maps_without_ttl = &site.buckets_without_ttl;
@@ -261,6 +265,7 @@ impl Sections {
                 .then(|| (BACKUP_CHAINS, postcard::to_vec(backup_chains))),
             (!backup_histories.is_empty())
                 .then(|| (BACKUP_HISTORIES, postcard::to_vec(backup_histories))),
+            (**standby != Standby::default()).then(|| (STANDBY, postcard::to_vec(standby))),
         ];
         let sections_in_use = encoded_sections.into_iter().flatten();
         Result::from_iter(sections_in_use.map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))))
@@ -313,6 +318,7 @@ impl Sections {
                 OPERATIONS => sections.operations = decode_exact(bytes)?,
                 BACKUP_CHAINS => sections.backup_chains = decode_exact(bytes)?,
                 BACKUP_HISTORIES => sections.backup_histories = decode_exact(bytes)?,
+                STANDBY => sections.standby = decode_exact(bytes)?,
                 SESSION_AUDIT => {
                     let records;
                     (sections.session_audit, records) = decode_exact(bytes)?;

@@ -150,6 +150,18 @@ pub enum DiagnosisQuery {
     BackupBases,
     /// Requests the names and sizes of the incremental backups that follow the named full backup.
     BackupChain(String),
+    /// Asks whether the node knows that its site is still the primary.
+    IsTermConfirmed,
+    /// Makes a former primary's node remove the keys in this page of its changed keys, once it has
+    /// applied the Raft log up to `view_index`. The response is the number of removed keys. The
+    /// node refuses unless its layout has `layout_version`.
+    RemoveChangedKeys {
+        page_number: u32,
+        view_index: u64,
+        layout_version: u64,
+    },
+    /// Requests why the node's last attempt to follow or reach the other site failed.
+    StandbyError,
 }
 
 /// A query of a node's last-contact table, which records each client device's latest request.

@@ -70,6 +70,9 @@ fn needs_format_level_4(query: &DiagnosisQuery) -> bool {
         DiagnosisQuery::BackupChunk { .. }
             | DiagnosisQuery::BackupBases
             | DiagnosisQuery::BackupChain(_)
+            | DiagnosisQuery::StandbyError
+            | DiagnosisQuery::IsTermConfirmed
+            | DiagnosisQuery::RemoveChangedKeys { .. }
             | DiagnosisQuery::FormResult { .. }
             | DiagnosisQuery::PlannedPackage(_)
             | DiagnosisQuery::CrashesSince(_)

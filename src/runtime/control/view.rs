@@ -87,6 +87,17 @@ impl View {
         {
             old_state.sections.backup_chains = chains.clone();
         }
+        // Likewise, ignore the progress of a standby, but not a change of this site's role.
+        let role_of = |state: &State| {
+            let standby = &state.sections.standby;
+            (
+                standby.role().map(std::mem::discriminant),
+                standby.is_closed(),
+            )
+        };
+        if role_of(&old_state) == role_of(&state) {
+            old_state.sections.standby = state.sections.standby.clone();
+        }
         old_state.invites = state.invites.clone();
         old_state.next_invite_id = state.next_invite_id;
         old_state.sessions = state.sessions.clone();

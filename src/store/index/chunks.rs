@@ -31,7 +31,7 @@ use ringfort_proto::kv::key::IndexKey;
 
 pub mod check;
 pub mod collect;
-pub(super) mod files;
+pub(crate) mod files;
 #[cfg(test)]
 mod tests;
 
@@ -107,12 +107,12 @@ impl ChunkedIndex {
         &self.tree
     }
 
-    /// Takes a snapshot with `pending` applied on top. Returns its tree, and a scan that also reads
-    /// the chunk files.
+    /// Takes a snapshot with `pending` applied on top. Returns its tree, its chunk files, and a scan
+    /// that reads both.
     pub(crate) fn snapshot(
         &self,
         pending: Vec<(Vec<u8>, Option<RecordBytes>)>,
-    ) -> (Arc<TreeSnapshot>, SnapshotScan) {
+    ) -> (Arc<TreeSnapshot>, files::PinnedFiles, SnapshotScan) {
         let (tree, pinned_files) = self.files.with_files_locked(|chunk_files| {
             (
                 Arc::new(self.tree.snapshot(pending)),
@@ -120,15 +120,15 @@ impl ChunkedIndex {
             )
         });
 
-        let scanned_tree = Arc::clone(&tree);
+        let (scanned_tree, scanned_files) = (Arc::clone(&tree), Arc::clone(&pinned_files));
         let scan: SnapshotScan = Box::new(move |from, to, visit| {
             scan_resolved(
                 |visit| scanned_tree.scan(from, to, visit),
-                |_, pointer| files::read(&pinned_files, pointer).map(Some),
+                |_, pointer| files::read(&scanned_files, pointer).map(Some),
                 visit,
             )
         });
-        (tree, scan)
+        (tree, pinned_files, scan)
     }
 
     /// See [`FjallIndex::are_merges_suspended`].
@@ -311,7 +311,7 @@ impl Index for ChunkedIndex {
     }
 
     fn snapshot_with(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
-        self.snapshot(pending).1
+        self.snapshot(pending).2
     }
 
     fn needs_flush(&self) -> bool {

@@ -76,10 +76,10 @@ impl TreeSnapshot {
             .map(|entry| entry.value.into()))
     }
 
-    /// Lists the entries whose sequence number is at least `since_seqno`, plus a sample of
-    /// unchanged keys. The snapshot must outlive the listing, because the listing opens the table
-    /// files lazily.
-    pub(crate) fn changes_since(&self, since_seqno: SeqNo) -> ChangeListing {
+    /// Lists the entries whose key is above `after` and whose sequence number is at least
+    /// `since_seqno`, plus a sample of unchanged keys. The snapshot must outlive the listing,
+    /// because the listing opens the table files lazily.
+    pub(crate) fn changes_since(&self, since_seqno: SeqNo, after: &[u8]) -> ChangeListing {
         // A memtable's iterator borrows the memtable, so copy the entries. That copies no large
         // value, because values are reference-counted.
         let entries_of = |memtable: &Memtable, seqno_limit| -> EntryIterator {
@@ -96,15 +96,24 @@ impl TreeSnapshot {
             .chain([entries_of(&self.pending, SeqNo::MAX)]);
 
         let runs = self.view.runs().map(|run| -> EntryIterator {
-            let newer_tables = run
-                .iter()
-                .filter(|table| table.get_highest_seqno() >= since_seqno);
+            let newer_tables = run.iter().filter(|table| {
+                table.get_highest_seqno() >= since_seqno
+                    && **table.metadata.key_range.max() > *after
+            });
             let newer_tables = Vec::from_iter(newer_tables.cloned()).into_iter();
             Box::new(newer_tables.flat_map(move |table| newer_entries(&table, since_seqno)))
         });
 
+        let skip_to_start = |entries: EntryIterator| -> EntryIterator {
+            let after = UserKey::from(after);
+            Box::new(entries.skip_while(move |entry| {
+                entry
+                    .as_ref()
+                    .is_ok_and(|entry| entry.key.user_key <= after)
+            }))
+        };
         ChangeListing {
-            entries: Merger::new(memtables.chain(runs).collect()),
+            entries: Merger::new(memtables.chain(runs).map(skip_to_start).collect()),
             since_seqno,
             last_key: None,
         }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use crate::index::chunks::files::{self, PinnedFiles, Pointer};
 use crate::index::snapshot::{ChangeListing, TreeSnapshot};
 use crate::index::{IndexError, SnapshotScan};
 use crate::journal::writer::RecordBytes;
@@ -18,17 +19,30 @@ pub struct StoreSnapshot {
     /// [`Store::scan_snapshot_or_live`](super::Store::scan_snapshot_or_live).
     pub scan: SnapshotScan,
     tree: Arc<TreeSnapshot>,
+    chunk_files: PinnedFiles,
     /// The snapshot has every change below this sequence number.
     complete_below_seqno: u64,
     has_gaps: bool,
 }
 
 impl StoreSnapshot {
-    /// Reads an encoded object. The key must not be in a bucket that holds file chunks. Fails if
-    /// the snapshot has any gap (a lost key range).
+    /// Reads an encoded object. Fails if the snapshot has any gap (a lost key range).
     pub fn get(&self, key: &IndexKey) -> Result<Option<RecordBytes>, StoreError> {
         self.check_no_gaps()?;
-        Ok(self.tree.get(key.as_bytes())?)
+        let tree_entry = self.tree.get(key.as_bytes())?;
+        tree_entry.map(|entry| self.resolve(key, entry)).transpose()
+    }
+
+    /// Returns the encoded object for an entry of the tree, which may only point into a chunk file.
+    pub fn resolve(
+        &self,
+        key: &IndexKey,
+        tree_entry: RecordBytes,
+    ) -> Result<RecordBytes, StoreError> {
+        match Pointer::decode(key.as_bytes(), &tree_entry) {
+            Some(pointer) => Ok(files::read(&self.chunk_files, pointer)?),
+            None => Ok(tree_entry),
+        }
     }
 
     fn check_no_gaps(&self) -> Result<(), IndexError> {
@@ -73,11 +87,12 @@ impl DiskStore {
         // still lack those keys after the live index is repaired. A gap may open or close while the
         // snapshot is taken, so read the gaps both before and after.
         let mut gaps = self.shared.lost_key_ranges.all();
-        let (tree, scan) = self.shared.index.snapshot(overlay_objects);
+        let (tree, chunk_files, scan) = self.shared.index.snapshot(overlay_objects);
         gaps.extend(self.shared.lost_key_ranges.all());
 
         StoreSnapshot {
             tree,
+            chunk_files,
             complete_below_seqno,
             has_gaps: !gaps.is_empty(),
             scan: Box::new(move |from, to, visit| {
@@ -89,19 +104,20 @@ impl DiskStore {
         }
     }
 
-    /// Lists the snapshot's changes since `since`. Also returns the snapshot's own position. May
-    /// block on disk I/O.
+    /// Lists the snapshot's changes since `since`, in the keys above `after`. Also returns the
+    /// snapshot's own position. May block on disk I/O.
     pub fn list_changes(
         &self,
         snapshot: &StoreSnapshot,
         since: Option<Position>,
+        after: &[u8],
     ) -> Result<(Position, ChangeListing), StoreError> {
         snapshot.check_no_gaps()?;
 
         let tree = self.shared.index.tree();
         let position = tree.issue_position(snapshot.complete_below_seqno)?;
         let since_seqno = tree.runs().first_seqno_to_list(since).min(position.seqno);
-        Ok((position, snapshot.tree.changes_since(since_seqno)))
+        Ok((position, snapshot.tree.changes_since(since_seqno, after)))
     }
 
     /// Whether every chain of incremental backups has saved the version of `key` that has this

@@ -100,6 +100,7 @@ const PAGES: &[(&str, &str)] = &[
     ("document", "/documents/tariff?v=3"),
     ("routes", "/routes?path=/stations/EDDF"),
     ("site", "/site"),
+    ("standby", "/standby"),
     ("sinks", "/sinks"),
     ("sink", "/sinks/erp"),
     ("sources", "/sources"),

@@ -163,6 +163,72 @@ mod root {
         assert_writes_survive(&nodes[survivor], acknowledged).await;
     }
 
+    #[tokio::test]
+    async fn one_name_leads_to_the_standby_after_a_takeover() {
+        let (net, dir) = (Machines::apart(CLIENT), tempfile::tempdir().unwrap());
+        let dir = dir.path();
+        let (mut north, south) = (
+            start(&net, dir, 1, &[]).await,
+            start(&net, dir, 2, &[]).await,
+        );
+        for (site, other_number) in [(&north, 2), (&south, 1)] {
+            shell(
+                site,
+                &format!(
+                    "ringfort config add may_call {}:7480",
+                    net.address(other_number)
+                ),
+                0,
+            );
+        }
+        shell(
+            &north,
+            &(recipe("sh")
+                + "ringfort bucket create b; ringfort ca > ca.pem; ringfort standby invite > line"),
+            0,
+        );
+        let token = north.token("device", &["data"]).await;
+        shell(
+            &south,
+            "sh line; until ringfort standby | grep 'can take over'; do sleep 1; done",
+            0,
+        );
+
+        fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
+        let until_name_is_served_by = async |number: usize| {
+            let records = code_blocks(MANUAL, "dnsmasq")[1]
+                .replace("192.0.2.11", &net.address(number))
+                .replace("192.0.2.12", &net.address(3));
+            fs::write(dir.join("dnsmasq.conf"), records).unwrap();
+            let dnsmasq = on(
+                &net,
+                CLIENT,
+                dir,
+                "dnsmasq --no-daemon --no-resolv --conf-file=dnsmasq.conf",
+            );
+            let _dns = Daemon(spawn_logged(dnsmasq, &dir.join("dnsmasq.log")));
+
+            let put = format!(
+                "mount --bind resolv.conf /etc/resolv.conf; curl -f --noproxy '*' --connect-timeout 2 -m 5 --cacert ca.pem \
+                 --oauth2-bearer {token} -X PUT -d 1 https://ringfort.site.example:7480/v1/kv/b/k"
+            );
+            until("a write by name", async || {
+                on(&net, CLIENT, dir, &put)
+                    .output()
+                    .unwrap()
+                    .status
+                    .success()
+            })
+            .await;
+        };
+        until_name_is_served_by(1).await;
+
+        north.kill();
+        shell(&south, "ringfort standby promote", 0);
+
+        until_name_is_served_by(2).await;
+    }
+
     async fn start_bridged_nodes(
         net: &Machines,
         dir: &Path,

@@ -130,13 +130,14 @@ impl RefusalView {
 /// Whether an error code means that the cluster itself failed. Such failures have their own alarms.
 /// Reaching a limit, as with the code `busy`, is not a cluster failure.
 fn is_cluster_failure(code: &str) -> bool {
-    const FAILURE_CODES: [&str; 14] = [
+    const FAILURE_CODES: [&str; 15] = [
         "no_quorum",
         "outcome_unknown",
         "no_control",
         "no_contact",
         "stopping",
         "restoring",
+        "standby",
         "bucket_changed",
         "not_a_member",
         "index_failed",

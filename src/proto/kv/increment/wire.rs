@@ -18,6 +18,12 @@ pub enum IncrementRequest {
         keys: Vec<WireKey>,
         with_objects: bool,
     },
+    /// Like `FirstPage`, for a standby. It also lists the chunks of files, and lists only the keys
+    /// after `after`.
+    FirstPageForStandby {
+        since: Option<Position>,
+        after: Option<WireKey>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -50,6 +50,8 @@ pub async fn level_waits_for_finish(site: &Site) {
             "{path}"
         );
     }
+    let invite = async || call(&owner, "POST", "/v1/standby/invite", &[], "{}").await;
+    assert_eq!(invite().await.problem(), unfinished);
 
     assert_eq!(
         site.order("finish").await.json()["level"],
@@ -89,6 +91,7 @@ pub async fn level_waits_for_finish(site: &Site) {
             "{path}"
         );
     }
+    assert_eq!(invite().await.status, 201);
     assert_eq!(
         site.order("raise").await.json()["level"],
         FormatLevel::NEWEST.0
