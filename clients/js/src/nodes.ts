@@ -48,6 +48,7 @@ export interface Answer<T> {
 interface Probe {
   ms: number;
   named: string[];
+  standby: string[];
 }
 
 const RANK_EVERY_MS = 30_000;
@@ -92,6 +93,8 @@ export class Nodes {
   /** The best node first. */
   order: string[];
   #rankAt = 0;
+  /** The nodes of the standby site. They refuse requests until it takes over. */
+  #standby: string[] = [];
 
   constructor(
     readonly seeds: string[],
@@ -136,9 +139,10 @@ export class Nodes {
     const once = async (): Promise<Probe> => {
       const began = performance.now();
       const response = await this.fetch(token, `${url}/v1/nodes`, { signal: AbortSignal.timeout(PROBE_MS) });
-      const { nodes } = (await response.json()) as { nodes: { url: string }[] };
+      const { nodes, standby = [] } = (await response.json()) as { nodes: { url: string }[]; standby?: string[] };
       const ms = response.headers.has("Ringfort-Nodes") ? PROBE_MS : performance.now() - began;
-      return { ms, named: nodes.map((node) => node.url).filter((other) => this.discover && mayFollow(other, url)) };
+      const isUsable = (other: string): boolean => this.discover && mayFollow(other, url);
+      return { ms, named: nodes.map((node) => node.url).filter(isUsable), standby: standby.filter(isUsable) };
     };
     return once()
       .then(once)
@@ -156,13 +160,17 @@ export class Nodes {
       if (answer) found.set(url, answer);
     };
     const known = this.order;
-    await Promise.all(known.map(probe));
+    await Promise.all(known.filter((url) => !this.#standby.includes(url)).map(probe));
+    if (found.size === 0) await Promise.all(this.#standby.map(probe));
+
     const named = [...new Set([...found.values()].flatMap((one) => one.named))];
     await Promise.all(named.filter((url) => !known.includes(url)).map(probe));
     if (found.size === 0) return;
     const equal = Math.min(...[...found.values()].map((one) => one.ms)) * 1.5 + 5;
     const cost = (url: string): number => Math.max(found.get(url)?.ms ?? 9 * PROBE_MS, equal);
-    this.order = [...new Set([...named, ...this.seeds, ...found.keys()])].sort((a, b) => cost(a) - cost(b));
+    this.#standby = [...new Set([...found.values()].flatMap((one) => one.standby))];
+    const urls = new Set([...named, ...this.seeds, ...found.keys(), ...this.#standby]);
+    this.order = [...urls].sort((a, b) => cost(a) - cost(b));
   }
 
   /** One try. The answer is read to its end, so that a node that stalls in the middle counts as failed. */

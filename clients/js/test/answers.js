@@ -74,6 +74,22 @@ export const cases = {
     });
   },
 
+  async "answers: a standby is used, and probed, only once the primary is lost"({ urls, token }) {
+    const [primary, standby] = ["http://127.0.0.1:9", urls[0]];
+    const db = new Client({ url: primary, token });
+    let standbyRequests = 0;
+    const namesStandby = (url, init, real) => {
+      if (url.startsWith(primary)) return Response.json({ nodes: [{ url: primary }], standby: [standby] });
+      standbyRequests++;
+      return real(url, init);
+    };
+    await withFetch(namesStandby, async () => same([await db.rank(), await db.rank()][1], [primary, standby]));
+    same(standbyRequests, 0);
+
+    same(await db.get("lww", "none"), undefined);
+    same((await db.rank()).at(-1), primary);
+  },
+
   async "answers: a page of a proxy is no receipt, value, list or stream"({ urls, token }) {
     const db = new Client({ url: urls[0], token, discover: false, timeout: 1 });
     await withFetch(

@@ -65,13 +65,14 @@ class Relay:
                 (node if ready is client else client).sendall(data)
 
 
-def serve(test, answer):
-    """Returns the URL of a server. `answer(request)` gives the status, the headers and the body."""
+def serve(test, answer, nodes=(404, {}, b"")):
+    """Returns the URL of a server. `answer(request)` gives the status, the headers and the body. `nodes` are those
+    for `/v1/nodes`."""
 
     class Handler(BaseHTTPRequestHandler):
         def do(self):
             self.body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            status, headers, body = (404, {}, b"") if self.path == "/v1/nodes" else answer(self)
+            status, headers, body = nodes if self.path == "/v1/nodes" else answer(self)
             self.send_response_only(status)
             for name, value in headers.items():
                 self.send_header(name, value)

@@ -42,6 +42,16 @@ class AnswersTest(Case):
         self.assertGreaterEqual(times[1] - times[0], 1)
         self.client([serve(self, lambda _: (429, PROBLEM | {"Retry-After": "95"}, BUSY)), url]).put("b", "k", 1)
 
+    def test_a_request_goes_to_the_standby_that_the_primary_has_named(self):
+        written = []
+        standby = serve(self, lambda request: written.append(request.body) or (200, {}, b"{}"))
+        nodes = (200, {}, json.dumps({"nodes": [], "standby": [standby]}).encode())
+        primary = serve(self, lambda _: (503, PROBLEM, b'{"code":"standby"}'), nodes)
+
+        self.client(primary).put("b", "k", 1)
+
+        self.assertEqual(written, [b"1"])
+
     def test_a_page_of_a_proxy_is_no_success_and_no_value(self):
         db = self.client(serve(self, lambda _: (200, {"Content-Type": "text/html"}, b"<h1>Sign in</h1>")))
         for write in (lambda: db.put("b", "k", 1), lambda: db.delete("b", "k"), lambda: db.patch("b", "k", {})):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import httpx
 
@@ -45,6 +45,14 @@ def may_follow(url: str, named_by: str) -> bool:
     return is_loopback(named_by) if is_loopback(url) else url.startswith("https://")
 
 
+class Probe(NamedTuple):
+    """How fast a node answers, and which nodes of its own site and of the standby site it names."""
+
+    seconds: float
+    named: list[str]
+    standby: list[str]
+
+
 class Local:
     """What a process cannot share with a forked child."""
 
@@ -76,6 +84,8 @@ class Nodes:
         self.local.get()  # a wrong certificate fails here, and not in the first request
         self.order = list(self.seeds)
         """The best node first. Threads replace the list, and never change it."""
+        self.standby: list[str] = []
+        """The nodes of the standby site. They refuse requests until it takes over."""
         self.rank_at = 0.0
 
     @property
@@ -115,17 +125,22 @@ class Nodes:
         with self.lock:
             self.order = [one for one in dict.fromkeys(named + self.order) if one != url] + [url]
 
-    def probe(self, token: str, url: str) -> tuple[float, list[str]] | None:
-        """How fast a node answers, and which nodes it names. The first request pays for the connection."""
+    def probe(self, token: str, url: str) -> Probe | None:
+        """The first request pays for the connection."""
         try:
             target, headers = f"{url}/v1/nodes", authorization(token)
             answers = [self.http.get(target, headers=headers, timeout=PROBE_S).raise_for_status() for _ in range(2)]
             named = [node["url"] for node in answers[1].json()["nodes"]]
+            standby = answers[1].json().get("standby", [])
         except (httpx.HTTPError, ValueError, KeyError, RuntimeError):  # the last one: the client is closed
             return None
         is_draining = "Ringfort-Nodes" in answers[1].headers
         seconds = PROBE_S if is_draining else min(answer.elapsed.total_seconds() for answer in answers)
-        return seconds, [other for other in named if self.discover and may_follow(other, url)]
+
+        def usable(others: list[str]) -> list[str]:
+            return [other for other in others if self.discover and may_follow(other, url)]
+
+        return Probe(seconds, usable(named), usable(standby))
 
     def rank(self) -> None:
         """Puts the fastest nodes first. Among about equal ones the cluster's order counts, which spreads the load."""
@@ -134,20 +149,24 @@ class Nodes:
         except TokenError:  # requests call the same function, and report its failures
             return
 
-        known = self.order
+        known = [url for url in self.order if url not in self.standby]
         try:
             with ThreadPoolExecutor(8) as pool:
                 found = dict(zip(known, pool.map(measure, known), strict=True))
-                named = list(dict.fromkeys(url for probe in found.values() if probe for url in probe[1]))
+                if not any(found.values()):
+                    found |= zip(standby := self.standby, pool.map(measure, standby), strict=True)
+                named = list(dict.fromkeys(url for probe in found.values() if probe for url in probe.named))
                 new = [url for url in named if url not in found]
                 found |= zip(new, pool.map(measure, new), strict=True)
         except RuntimeError:  # Python is shutting down
             return
-        seconds = {url: probe[0] for url, probe in found.items() if probe}
+        seconds = {url: probe.seconds for url, probe in found.items() if probe}
         if seconds:
             equal = min(seconds.values()) * 1.5 + 0.005
-            urls = dict.fromkeys(named + self.seeds + list(seconds))
+            standby = list(dict.fromkeys(url for probe in found.values() if probe for url in probe.standby))
+            urls = dict.fromkeys(named + self.seeds + list(seconds) + standby)
             with self.lock:
+                self.standby = standby
                 self.order = sorted(urls, key=lambda url: max(seconds.get(url, 9 * PROBE_S), equal))
 
     def send(
