@@ -9,7 +9,7 @@ use crate::output::{self, CommandResult, Failure, parse_response};
 use crate::table::text_or_empty;
 use ringfort_base::exit::Exit;
 use ringfort_features::site::view::{
-    Backlog, Comparison, InviteRequest, Invited, LinkRequest, SiteView,
+    Backlog, Comparison, InviteRequest, Invited, LinkRequest, NOT_SHARED, SiteView,
 };
 use ringfort_proto::secret::Secret;
 
@@ -199,6 +199,7 @@ fn print_site(site: SiteView) {
 
     let mut rows = Vec::new();
     if let Some(link) = site.link {
+        output::note(format_args!("{NOT_SHARED}; a standby has all of them"));
         let peer_addresses = if link.addresses.is_empty() {
             "nobody; the other site calls".to_owned()
         } else {

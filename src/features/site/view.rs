@@ -10,6 +10,9 @@ use ringfort_base::schema;
 use ringfort_proto::secret::Secret;
 use ringfort_proto::site::Direction;
 
+/// What every description of a link says, so that nobody takes it for a standby.
+pub const NOT_SHARED: &str = "the link shares only its buckets: no objects, timers, jobs, files, documents, app, users, tokens or blocked devices";
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SiteInviteRequest")]
