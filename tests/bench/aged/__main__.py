@@ -9,6 +9,7 @@ resize   from three nodes to four and back, then `bucket rm`, under load
 history  the last 100 readings of a device on one node, at both sizes, beside SQLite and --old
 uploads  2 GB of files: the rate, and the bytes that an owner writes, beside --old
 restore  how soon an app's objects respond during the restore of its readings
+takeovers  what `tests/run --long takeovers` runs
 s3, increments  what `tests/run --long s3` runs
 """
 
@@ -27,6 +28,7 @@ from pathlib import Path
 import increments
 import large
 import seaweed
+import takeovers
 from load import JOBS_RATE, RATE, Load, fill, put_reading, readings, run_job
 
 from cluster import Client, Cluster, Node, wait_for
@@ -328,7 +330,7 @@ def resize():
 
 
 PARTS = {part.__name__: part for part in (steady, backups, saturated, outage, quiet, resize)}
-for part in (large.history, large.uploads, large.restore, seaweed.s3, increments.increments):
+for part in (large.history, large.uploads, large.restore, seaweed.s3, increments.increments, takeovers.takeovers):
     PARTS[part.__name__] = lambda part=part: part(options)
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -341,6 +343,7 @@ parser.add_argument("--keys", type=int, nargs="+", default=[3_000_000, 30_000_00
 parser.add_argument("--resize-keys", type=int, default=10_000_000)
 parser.add_argument("--restore-keys", type=int, default=10_000_000)
 parser.add_argument("--nodes", type=int, default=3, help="of the cluster that restores")
+parser.add_argument("--takeovers", type=int, default=20, help="switches, and as many losses of the primary")
 parser.add_argument("--files-mb", type=int, default=1000)
 parser.add_argument("--memory-mib", type=int, default=1024, help="the cap of each node, with its page cache")
 parser.add_argument("--warm-up", type=int, default=600, help="seconds")
