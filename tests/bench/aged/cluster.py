@@ -11,6 +11,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
+assigned_ports = set()
+
 
 def wait_for(what, condition, seconds=3600):
     deadline = time.monotonic() + seconds
@@ -20,8 +22,13 @@ def wait_for(what, condition, seconds=3600):
 
 
 def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+    """The kernel may offer a port again until its node has started."""
+    while True:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            port = listener.getsockname()[1]
+        if port not in assigned_ports:
+            assigned_ports.add(port)
+            return port
 
 
 class Client:
