@@ -74,13 +74,14 @@ export const cases = {
     });
   },
 
-  async "answers: a standby is used, and probed, only once the primary is lost"({ urls, token }) {
-    const [primary, standby] = ["http://127.0.0.1:9", urls[0]];
+  async "answers: a standby is used, and probed, only once the primary is lost"({ nginx, token }) {
+    // The clients of earlier cases may still be probing the nodes, but not nginx.
+    const [primary, standby] = ["http://127.0.0.1:9", nginx];
     const db = new Client({ url: primary, token });
     let standbyRequests = 0;
     const namesStandby = (url, init, real) => {
       if (url.startsWith(primary)) return Response.json({ nodes: [{ url: primary }], standby: [standby] });
-      standbyRequests++;
+      if (url.startsWith(standby)) standbyRequests++;
       return real(url, init);
     };
     await withFetch(namesStandby, async () => same([await db.rank(), await db.rank()][1], [primary, standby]));

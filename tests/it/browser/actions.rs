@@ -245,6 +245,10 @@ async fn keys_go_where_they_are_said_to_go() {
             .await,
         "gd?"
     );
+    // Leaving the page would break the search that the typing has started.
+    browser
+        .until("the search", "return location.search.includes('gd%3F')")
+        .await;
     browser.run("document.activeElement.blur()", &[]).await;
     browser.keys("go").await;
     browser
