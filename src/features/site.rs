@@ -4,8 +4,8 @@
 //! One site opens all connections: the *calling site*, on which `ringfort site link` was run. It
 //! uses the modules `driver` (background work), `flow` (batch transfer) and `line` (the HTTP
 //! connection). The other site serves its requests in the module `answer`. Both sites read and
-//! merge stored values through `transfer`. [`ringfort_proto::site::exchange`] explains why a
-//! deleted value never reappears.
+//! merge stored values through `transfer`, and pass them on to their own receivers through `sinks`.
+//! [`ringfort_proto::site::exchange`] explains why a deleted value never reappears.
 
 mod answer;
 mod compare;
@@ -14,6 +14,7 @@ mod flow;
 mod health;
 mod line;
 mod linking;
+mod sinks;
 mod transfer;
 pub mod view;
 
@@ -141,6 +142,7 @@ impl SiteService {
             sender_cluster: self.cluster.identity.cluster,
             level,
             body,
+            sinks: self.sink_fingerprints(),
         }
     }
 }

@@ -226,6 +226,7 @@ impl World<'_> {
             sender_cluster: site.cluster(),
             level: exchange::BASE_FORMAT_LEVEL,
             body: site.pack(&entries),
+            sinks: exchange::SinkFingerprints::new(),
         }
         .encode();
         let load = BatchSize {

@@ -16,7 +16,9 @@ use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::level::FormatLevel;
-use ringfort_proto::site::exchange::{Call, Frame, ObjectBatch, Reply, SiteBroadcast};
+use ringfort_proto::site::exchange::{
+    Call, Frame, ObjectBatch, Reply, SinkFingerprints, SiteBroadcast,
+};
 use ringfort_proto::site::{Invite, Link, LinkTerms, Role, SiteCommand, invite};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -70,6 +72,7 @@ impl SiteService {
             sender_cluster: remote_cluster,
             level: remote_level,
             body: call,
+            sinks: remote_sinks,
         } = Frame::<Call>::decode(message).map_err(|error| invalid_field_error("body", error))?;
         self.control.state().check_can_link_to(remote_cluster)?;
         let format_level = remote_level.min(self.accepted_format_level());
@@ -122,7 +125,8 @@ impl SiteService {
                     .await?
             }
             (SecretGrant::ByLink(link), call) => {
-                self.handle_linked_call(&link, format_level, call).await?
+                self.handle_linked_call(&link, format_level, &remote_sinks, call)
+                    .await?
             }
         };
         Ok(self.new_frame(format_level, reply).encode())
@@ -182,6 +186,7 @@ impl SiteService {
         &self,
         link: &Link,
         level: FormatLevel,
+        remote_sinks: &SinkFingerprints,
         call: Call,
     ) -> Result<Reply, NodeError> {
         let terms = &link.terms;
@@ -202,7 +207,7 @@ impl SiteService {
             Call::Deliver(delivery) if direction.receives() => {
                 let keys_to_resend = match delivery {
                     Some((purge_floors, object_batch)) => self
-                        .merge_object_batch(terms, &purge_floors, object_batch)
+                        .merge_object_batch(terms, &purge_floors, object_batch, remote_sinks)
                         .await
                         .into_keys_to_resend()?,
                     None => Vec::new(),

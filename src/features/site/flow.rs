@@ -275,7 +275,12 @@ impl<'s> LinkFlow<'s> {
                 ..
             } = self
                 .site
-                .merge_object_batch(&self.link.terms, &purge_floors, object_batch)
+                .merge_object_batch(
+                    &self.link.terms,
+                    &purge_floors,
+                    object_batch,
+                    &self.connection.remote_sinks,
+                )
                 .await;
             failures.merge(merge_failures);
             let stall_check_result = stall_counter.record(object_count, keys_to_reread.len());

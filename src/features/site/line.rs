@@ -12,7 +12,7 @@ use ringfort_base::id::ClusterId;
 use ringfort_base::time;
 use ringfort_proto::level::FormatLevel;
 use ringfort_proto::site::DialConfig;
-use ringfort_proto::site::exchange::{self, Call, EXCHANGE_PATH, Frame, Reply};
+use ringfort_proto::site::exchange::{self, Call, EXCHANGE_PATH, Frame, Reply, SinkFingerprints};
 use ringfort_runtime::error::NodeError;
 
 /// How long this site uses `BASE_FORMAT_LEVEL` after the other site has refused a newer format
@@ -24,6 +24,8 @@ pub(super) struct SiteConnection<'s> {
     pub(super) dialer: Dialer,
     /// The newest format level (data format version) that both sites accept, as of the last reply.
     pub(super) format_level: FormatLevel,
+    /// The other site's sinks, as of the last reply.
+    pub(super) remote_sinks: SinkFingerprints,
     /// When the other site last refused this site's newest format level.
     format_refused_at: Option<Instant>,
 }
@@ -44,6 +46,7 @@ impl<'s> SiteConnection<'s> {
                 (EXCHANGE_PATH, "run `ringfort site rm` here, or link again"),
             ),
             format_level: exchange::BASE_FORMAT_LEVEL,
+            remote_sinks: SinkFingerprints::new(),
             format_refused_at: None,
         }
     }
@@ -120,6 +123,7 @@ impl<'s> SiteConnection<'s> {
         }
 
         self.format_level = frame.level;
+        self.remote_sinks = frame.sinks;
         Ok(frame.body)
     }
 }

@@ -8,13 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use ringfort_proto::change_log::change::{Cause, LoggedChange};
 use ringfort_proto::kv::map;
 
 use super::SiteService;
 use crate::errors::invalid_field_error;
 use ringfort_base::id::PartitionId;
-use ringfort_base::time::{self, MonotonicTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_kv::coordinator::absorb::ForeignObject;
 use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::change_log::sink::SITE_SINK_NAME;
@@ -25,7 +24,7 @@ use ringfort_proto::level::FormatLevel;
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::site::LinkTerms;
 use ringfort_proto::site::exchange::{
-    self, BATCH_KEYS_MAX, ChangedKey, ObjectBatch, SitePurgeFloors,
+    self, BATCH_KEYS_MAX, ChangedKey, ObjectBatch, SinkFingerprints, SitePurgeFloors,
 };
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -148,6 +147,9 @@ impl SiteService {
                 .await?;
 
             if let Some(id) = leased_batch.batch_id {
+                self.log_deletions_for_newer_sinks(&leased_batch.changes)
+                    .await?;
+
                 let entry_count = leased_batch.changes.len();
                 let keys = ChangedKey::from_changes(
                     leased_batch
@@ -282,6 +284,7 @@ impl SiteService {
         terms: &LinkTerms,
         purge_floors: &SitePurgeFloors,
         object_batch: ObjectBatch,
+        remote_sinks: &SinkFingerprints,
     ) -> BatchMergeResult {
         let view = &*self.control.view();
         let mut merge_result = BatchMergeResult::default();
@@ -302,6 +305,7 @@ impl SiteService {
         let logged_objects = self
             .log_selected_objects(
                 view,
+                remote_sinks,
                 valid_objects,
                 |object| map::latest_write(object).is_none(),
                 &mut merge_result.failures,
@@ -327,6 +331,7 @@ impl SiteService {
         merge_result.merged_count = self
             .log_selected_objects(
                 view,
+                remote_sinks,
                 merged_objects,
                 |object| map::latest_write(object).is_some(),
                 &mut merge_result.failures,
@@ -377,13 +382,14 @@ impl SiteService {
     async fn log_selected_objects(
         &self,
         view: &View,
+        remote_sinks: &SinkFingerprints,
         objects: Vec<(ChangedKey, ForeignObject)>,
         should_log: fn(&Object) -> bool,
         failures: &mut KeyFailures,
     ) -> Vec<(ChangedKey, ForeignObject)> {
         let log_object = |(changed_key, foreign_object): (ChangedKey, ForeignObject)| async move {
             let log_result = if should_log(&foreign_object.object) {
-                self.log_for_sinks(view, &changed_key, &foreign_object)
+                self.log_for_sinks(view, remote_sinks, &changed_key, &foreign_object)
                     .await
             } else {
                 Ok(())
@@ -402,47 +408,5 @@ impl SiteService {
             }
         }
         successful_objects
-    }
-
-    async fn log_for_sinks(
-        &self,
-        view: &View,
-        changed_key: &ChangedKey,
-        foreign_object: &ForeignObject,
-    ) -> Result<(), NodeError> {
-        let mut sinks = view.state.sections.sinks.by_name.iter();
-        if !sinks.any(|(name, sink)| {
-            name != SITE_SINK_NAME && sink.feeds.contains_key(&changed_key.bucket)
-        }) {
-            return Ok(());
-        }
-
-        let bucket = view.value_bucket(&changed_key.bucket)?;
-        if let Some(newest_write) = map::latest_write(&foreign_object.object) {
-            let change = LoggedChange::for_map_write(
-                changed_key.key.clone(),
-                newest_write,
-                Cause::SecondSite,
-                WallTime::now().as_millis(),
-            );
-            return self.kv.log_for_all_sinks(view, bucket.id, change).await;
-        }
-
-        let local_object = self
-            .kv
-            .read_acknowledged(bucket, &foreign_object.key, &[])
-            .await?
-            .unwrap_or_default();
-
-        for change in exchange::changes_from_merge(
-            &changed_key.key,
-            &local_object,
-            &foreign_object.object,
-            bucket.definition.kind,
-            WallTime::now().as_millis(),
-        ) {
-            self.kv.log_for_all_sinks(view, bucket.id, change).await?;
-        }
-        Ok(())
     }
 }

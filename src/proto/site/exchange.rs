@@ -11,7 +11,7 @@
 //! that partition after the sender read the object (see [`SitePurgeFloors`]).
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -59,7 +59,13 @@ pub struct Frame<T> {
     /// that both sites accept.
     pub level: FormatLevel,
     pub body: T,
+    /// Sent from level 4 on, after the other fields.
+    #[serde(skip)]
+    pub sinks: SinkFingerprints,
 }
+
+/// A hash for each linked bucket of each sink by which a site delivers its own writes to a URL.
+pub type SinkFingerprints = BTreeSet<u64>;
 
 /// Why a message from another site cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -72,15 +78,26 @@ pub enum FrameError {
 
 impl<T: Serialize + DeserializeOwned> Frame<T> {
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, self)
+        if self.level >= FormatLevel::FOUR {
+            codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, &(self, &self.sinks))
+        } else {
+            codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, self)
+        }
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let frame: Self = codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, bytes)?;
-        if frame.level > FormatLevel::NEWEST {
-            return Err(FrameError::NewerLevel { level: frame.level });
+        codec::verify(CHECKSUM_TAG, bytes)?;
+        let ((_, level), _): ((ClusterId, FormatLevel), _) =
+            codec::parse_first_field(FORMAT_VERSION, bytes)?;
+        if level > FormatLevel::NEWEST {
+            return Err(FrameError::NewerLevel { level });
         }
-        Ok(frame)
+        if level < FormatLevel::FOUR {
+            return Ok(codec::parse_verified(FORMAT_VERSION, bytes)?);
+        }
+
+        let (frame, sinks): (Self, _) = codec::parse_verified(FORMAT_VERSION, bytes)?;
+        Ok(Self { sinks, ..frame })
     }
 }
 

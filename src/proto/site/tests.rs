@@ -163,6 +163,7 @@ fn serialization_matches_the_golden_file() {
             sender_cluster: ClusterId(1),
             level: FormatLevel(1),
             body,
+            sinks: [6].into(),
         }
         .encode(),
     ];
@@ -178,6 +179,21 @@ fn serialization_matches_the_golden_file() {
         lines,
         include_str!("golden_v1.hex").lines().collect::<Vec<_>>()
     );
+}
+
+#[test]
+fn frame_of_level_four_ends_with_the_senders_sinks() {
+    let frame = Frame {
+        sender_cluster: ClusterId(1),
+        level: FormatLevel::FOUR,
+        body: 5_u8,
+        sinks: [6, 7].into(),
+    };
+
+    let bytes = frame.encode();
+
+    assert_eq!(bytes[..bytes.len() - 4], [1, 1, 4, 5, 2, 6, 7]);
+    assert_eq!(Frame::decode(&bytes), Ok(frame));
 }
 
 #[test]
@@ -208,6 +224,7 @@ fn invite_code_survives_line_wrapping_and_a_damaged_code_is_refused() {
         sender_cluster: ClusterId(1),
         level: FormatLevel(FormatLevel::NEWEST.0 + 1),
         body: 0_u8,
+        sinks: exchange::SinkFingerprints::new(),
     };
     assert!(
         Frame::<u8>::decode(&newer_frame.encode())

@@ -12,8 +12,9 @@ use crate::support::line::{Line, State};
 use crate::support::manual::code_blocks;
 use crate::support::metrics::metric;
 use crate::support::node::start_nodes;
-use crate::support::site::{create, invite, link, reaches, write};
-use crate::support::{self, Node, bundle, call, eventually};
+use crate::support::receiver::Receiver;
+use crate::support::site::{arrives, create, invite, link, link_buckets, reaches, write};
+use crate::support::{self, Node, bundle, call, eventually, sinks};
 
 #[tokio::test]
 async fn an_invite_ends_with_the_token_that_made_it() {
@@ -169,6 +170,79 @@ async fn check_invalid_invites(office: &Client) {
             why,
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sink_that_both_sites_have_delivers_a_write_under_one_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
+    let [office, plant] = nodes.each_ref().map(Node::owner);
+    let (shared, of_plant) = tokio::join!(Receiver::start(), Receiver::start());
+    for site in [&office, &plant] {
+        let definition = json!({ "kind": "map" });
+        assert_eq!(
+            ask(site, "PUT", "buckets/cards", definition).await.status,
+            201
+        );
+        create(site, "orders", "lww").await;
+        let buckets = json!({ "buckets": ["orders", "cards"] });
+        sinks::create(site, "billing", &shared.url, buckets).await;
+    }
+    sinks::create(&plant, "local", &of_plant.url, json!({})).await;
+    link_buckets(&office, &plant, &["orders", "cards"], false).await;
+    let settle = async || {
+        for site in [&office, &plant] {
+            reaches(site, "idle").await;
+        }
+        for site in [&office, &plant] {
+            sinks::settled(site, "billing").await;
+        }
+    };
+    settle().await;
+
+    write(&office, "orders", "a", json!(1)).await;
+    write(&plant, "orders", "b", json!(2)).await;
+    let patch = json!({ "visits": { "add": 1 } });
+    assert_eq!(ask(&office, "PATCH", "kv/cards/c", patch).await.status, 200);
+    arrives(&plant, "cards/c", &json!({ "visits": 1 })).await;
+    arrives(&office, "orders/b", &json!(2)).await;
+    of_plant.has(2).await;
+    shared.has(3).await;
+    settle().await;
+    assert_eq!(shared.events().len(), 3, "{:#?}", shared.events());
+
+    // The other site delivers in place of a paused sink.
+    ask(&office, "POST", "sinks/billing/pause", Value::Null).await;
+    write(&office, "orders", "d", json!(4)).await;
+    shared.has(4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shared_sink_delivers_a_deletion_from_before_it_was_shared() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
+    let [office, plant] = nodes.each_ref().map(Node::owner);
+    let receiver = Receiver::start().await;
+    create(&office, "orders", "lww").await;
+    let line = Line::to(&[nodes[0].url().await]).await;
+    let request = json!({ "buckets": ["orders"], "addresses": line.urls });
+    link(&plant, &invite(&office, request).await, false).await;
+    sinks::create(&plant, "billing", &receiver.url, json!({})).await;
+    write(&office, "orders", "a", json!(1)).await;
+    receiver.has(1).await;
+
+    line.set(State::Cut);
+    // The office must not lease the deletion for a call that is still waiting there.
+    tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+    write(&office, "orders", "a", Value::Null).await;
+    sinks::create(&office, "billing", &receiver.url, json!({})).await;
+    line.set(State::Up);
+
+    eventually("the deletion", async || {
+        let mut events = receiver.events().into_iter();
+        events.find(|event| event["type"] == "ringfort.delete")
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -198,6 +198,7 @@ async fn send_call(url: &str, secret: &str, cluster: u128, body: Call) -> Reply 
         sender_cluster: ringfort::base::id::ClusterId(cluster),
         level: Default::default(),
         body,
+        sinks: exchange::SinkFingerprints::new(),
     };
     call(
         &support::client(url, Some(secret)),
