@@ -27,6 +27,8 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::{codec, release, schema, sort};
 use ringfort_cluster::members::Membership;
 use ringfort_cluster::ring::Ring;
+use ringfort_features::standby::StandbyService;
+use ringfort_features::standby::view::SiteRole;
 use ringfort_observe::alarm::Alarm;
 use ringfort_observe::crash::{self, CrashId, Kind, Report, Short};
 use ringfort_proto::alarm_code::Severity;
@@ -108,6 +110,17 @@ pub struct ClusterDetails {
     pub last_backup: Option<String>,
     /// The latest upgrade of Ringfort.
     pub update: Option<UpdateSummary>,
+    /// Null if the cluster has no standby, and is none.
+    pub standby: Option<StandbySummary>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StandbySummary {
+    pub role: SiteRole,
+    /// How far the standby is behind. Null while it cannot take over.
+    pub lag_ms: Option<u64>,
+    /// The number of things that would not work after a takeover.
+    pub obstacles: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -216,6 +229,7 @@ pub struct SummaryCollector {
     updates: Arc<UpgradeService>,
     backups: Arc<Backups>,
     s3_backups: Arc<S3Backups>,
+    standby: Arc<StandbyService>,
     availability: Arc<Availability>,
     crash_reports: Arc<CrashReports>,
     alarms: Arc<Alarms>,
@@ -234,6 +248,7 @@ impl SummaryCollector {
         updates: Arc<UpgradeService>,
         backups: Arc<Backups>,
         s3_backups: Arc<S3Backups>,
+        standby: Arc<StandbyService>,
         availability: Arc<Availability>,
         crash_reports: Arc<CrashReports>,
         alarms: Arc<Alarms>,
@@ -249,6 +264,7 @@ impl SummaryCollector {
             updates,
             backups,
             s3_backups,
+            standby,
             availability,
             crash_reports,
             alarms,
@@ -354,6 +370,7 @@ impl SummaryCollector {
             .view()
             .update
             .filter(|update| !update.is_preview);
+        let pair = self.standby.local_view();
         ClusterDetails {
             level: self.control.state().level().0,
             machines: members.len(),
@@ -365,6 +382,11 @@ impl SummaryCollector {
             update: update.map(|update| UpdateSummary {
                 release: update.release,
                 state: update.state.to_string(),
+            }),
+            standby: pair.other_cluster.map(|_| StandbySummary {
+                role: pair.role,
+                lag_ms: pair.behind_ms,
+                obstacles: pair.obstacles.len(),
             }),
         }
     }

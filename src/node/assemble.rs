@@ -431,6 +431,7 @@ pub(crate) fn assemble(
         upgrades.clone(),
         backups.clone(),
         s3_backups.clone(),
+        standby.clone(),
         availability.clone(),
         crash_reports.clone(),
         alarms.clone(),

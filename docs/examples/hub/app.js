@@ -596,6 +596,7 @@ function readReport(json) {
     availabilityPercent: number(details?.availability_percent),
     lastBackup: time(details?.last_backup),
     update: details?.update ? { release: text(details.update.release), state: text(details.update.state) } : null,
+    standby: details?.standby ? { role: text(details.standby.role, 16), lagMs: number(details.standby.lag_ms) } : null,
     alarms: list(json.alarms, 32).map((alarm) => text(alarm?.code, 32)),
     rolledBack: versionIds(json.rolled_back),
   };

@@ -23,6 +23,8 @@ declare namespace Hub {
     availabilityPercent: number | null;
     lastBackup: number | null;
     update: { release: string; state: string } | null;
+    /** Missing in a summary that an older hub has stored. */
+    standby?: { role: string; lagMs: number | null } | null;
     alarms: string[];
     rolledBack: VersionId[];
   }

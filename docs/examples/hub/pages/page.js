@@ -172,6 +172,9 @@ const appOf = (summary) => (summary?.app ? `${summary.app.name} ${summary.app.ve
 /** @type {(summary: Hub.Summary | null) => string} */
 const machinesOf = (summary) => (summary?.machines ? `${summary.machinesUp} of ${summary.machines}` : "–");
 
+/** @type {(standby: { lagMs: number | null }) => string} */
+const lagOf = ({ lagMs }) => (lagMs === null ? "It cannot take over" : `${Math.round(lagMs / 1000)} s`);
+
 /** @type {(crashes: [string, Crash][]) => Map<string, unknown[]>} */
 function openCrashesBySite(crashes) {
   const reports = crashes.flatMap(([, crash]) => (crash.isFixed ? [] : crash.sites));
@@ -301,6 +304,8 @@ async function sitePage(name) {
       ["Fullest disk", percent(summary.diskUsedPercent)],
       ["Availability", percent(summary.availabilityPercent)],
       ["Last backup", summary.lastBackup ? time(summary.lastBackup) : "None"],
+      ["Role", summary.standby?.role ?? ""],
+      ["Lag of the standby", summary.standby ? lagOf(summary.standby) : ""],
       [site.clusters.length > 1 ? "Clusters with this name" : "Cluster", site.clusters.join(", ")],
     ]),
     form(

@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use super::{Table, TableSpec, build_table, cells, run_rows};
 use crate::bundle::documents::{Documents, document_items, format_mib, number_at, text_at};
+use ringfort_base::units;
 
 const TABLE_SPECS: &[TableSpec] = &[
     (
@@ -177,7 +178,11 @@ pub(super) fn tables(documents: &Documents) -> Vec<Table> {
         tables.push(Table::new(id, title, &headings, rows));
     }
 
-    tables.extend([source_runs_table(documents), second_site_table(documents)]);
+    tables.extend([
+        source_runs_table(documents),
+        second_site_table(documents),
+        standby_table(documents),
+    ]);
     tables
 }
 
@@ -215,6 +220,25 @@ fn second_site_table(documents: &Documents) -> Table {
         "To receive",
     ];
     Table::new("site", "Second site", &headings, Vec::from_iter(row))
+}
+
+fn standby_table(documents: &Documents) -> Table {
+    let to_row = |pair: &Value| {
+        let lag = number_at(pair, "/lag_ms")
+            .map_or_else(|| "cannot take over".to_owned(), units::two_unit_duration);
+        let mut row = cells(pair, &["/state", "/term", "/obstacles", "/unsent_keys"]);
+        row.insert(1, lag);
+        row
+    };
+    let headings = [
+        "Role of this site",
+        "Lag of the standby",
+        "Takeovers",
+        "Obstacles",
+        "Unsent keys",
+    ];
+    let rows = Vec::from_iter(documents.get("standby").map(to_row));
+    Table::new("standby", "Standby", &headings, rows)
 }
 
 fn resource_usage_table(documents: &Documents) -> Table {
