@@ -12,7 +12,10 @@ import ringfort
 
 from . import connect
 
-TABLE = "CREATE TABLE IF NOT EXISTS readings (meter, number, at, wh, confirmed, PRIMARY KEY (meter, number))"
+TABLE = """
+CREATE TABLE IF NOT EXISTS readings (meter, number, at, wh, confirmed, PRIMARY KEY (meter, number));
+CREATE INDEX IF NOT EXISTS unconfirmed ON readings (meter, number) WHERE NOT confirmed;
+"""
 
 
 def energy_wh(meter: str) -> int:
@@ -27,13 +30,14 @@ def energy_wh(meter: str) -> int:
 def measure(meter: str, token: str) -> None:
     db = connect(token)
     memory = sqlite3.connect("meters.db", isolation_level=None, timeout=60)
-    last = "SELECT number, at, wh, confirmed FROM readings WHERE meter = ? ORDER BY number DESC LIMIT 1"
+    oldest = "SELECT number, at, wh FROM readings WHERE meter = ? AND NOT confirmed ORDER BY number LIMIT 1"
+    add = "INSERT INTO readings SELECT ?1, coalesce(max(number), 0) + 1, ?2, ?3, FALSE FROM readings WHERE meter = ?1"
+    mark = "UPDATE readings SET confirmed = ? WHERE meter = ? AND number = ?"
 
     while True:
-        number, at, wh, confirmed = memory.execute(last, [meter]).fetchone() or (0, "", 0, True)
-        if confirmed:
-            number, at, wh = number + 1, datetime.now(UTC).isoformat(timespec="milliseconds"), energy_wh(meter)
-            memory.execute("INSERT INTO readings VALUES (?, ?, ?, ?, FALSE)", [meter, number, at, wh])
+        if not memory.execute(oldest, [meter]).fetchone():
+            memory.execute(add, [meter, datetime.now(UTC).isoformat(timespec="milliseconds"), energy_wh(meter)])
+        number, at, wh = memory.execute(oldest, [meter]).fetchone()
 
         try:
             outcome: object = db.call_app("POST", "/app/readings", {"number": number, "at": at, "wh": wh}).status
@@ -41,7 +45,10 @@ def measure(meter: str, token: str) -> None:
             outcome = error
 
         if outcome == 204:
-            memory.execute("UPDATE readings SET confirmed = TRUE WHERE meter = ? AND number = ?", [meter, number])
+            memory.execute(mark, [True, meter, number])
+        elif outcome == 409:
+            # A standby has taken over, or a backup was restored, without the last confirmed readings.
+            memory.execute(mark, [False, meter, number - 1])
         else:
             logging.getLogger(meter).info("%s repeats reading %s: %s", meter, number, outcome)
         time.sleep(random.uniform(0.5, 1.5))

@@ -6,10 +6,14 @@ from . import connect
 
 TABLES = """
 PRAGMA journal_mode = WAL;
-CREATE TABLE IF NOT EXISTS bills (id PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS lines (bill, meter, number, at, wh, tariff, millicents);
+CREATE INDEX IF NOT EXISTS readings ON lines (meter, number);
 """
-LINE = "INSERT INTO lines VALUES (:id, :meter, :number, :at, :wh, :tariff, :millicents)"
+# A standby that takes over bills the last readings again, and may group them into other bills.
+LINE = """
+INSERT INTO lines SELECT :id, :meter, :number, :at, :wh, :tariff, :millicents
+WHERE NOT EXISTS (SELECT * FROM lines WHERE meter = :meter AND number = :number)
+"""
 
 
 def main() -> None:
@@ -20,5 +24,4 @@ def main() -> None:
         # The batch is acknowledged only after this commit, so an event may come twice but is never lost.
         with books:
             for bill in (event["data"] for event in events if event["type"] == "ringfort.put"):
-                if books.execute("INSERT OR IGNORE INTO bills VALUES (?)", [bill["id"]]).rowcount:
-                    books.executemany(LINE, [bill | line for line in bill["lines"]])
+                books.executemany(LINE, [bill | line for line in bill["lines"]])
