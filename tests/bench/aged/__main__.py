@@ -9,7 +9,8 @@ resize   from three nodes to four and back, then `bucket rm`, under load
 history  the last 100 readings of a device on one node, at both sizes, beside SQLite and --old
 uploads  2 GB of files: the rate, and the bytes that an owner writes, beside --old
 restore  how soon an app's objects respond during the restore of its readings
-takeovers  what `tests/run --long takeovers` runs
+standby  that load and the paying accounts, without and with a standby; then a kill, an update with its rollback, and a join. It spoils the data
+takeovers, cut  what `tests/run --long takeovers` runs
 s3, increments  what `tests/run --long s3` runs
 """
 
@@ -20,27 +21,30 @@ import itertools
 import os
 import shutil
 import tempfile
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import accounts
 import increments
 import large
+import pair
 import seaweed
 import takeovers
-from load import JOBS_RATE, RATE, Load, fill, put_reading, readings, run_job
+from load import (
+    JOBS_RATE,
+    RATE,
+    Load,
+    create_buckets,
+    fill,
+    put_reading,
+    readings,
+    run_job,
+)
+from samples import report, sampled
 
 from cluster import Client, Cluster, Node, wait_for
 
 HOUR = 3600
-
-
-def create_buckets(cluster):
-    client = Client(cluster.nodes[0])
-    client.retry("PUT", "/v1/buckets/readings", '{"kind":"lww","ttl":"90d"}')
-    for name, kind in (("jobs", "queue"), ("firmware", "file"), ("settings", "lww")):
-        client.retry("PUT", f"/v1/buckets/{name}", f'{{"kind":"{kind}"}}')
 
 
 def populate(cluster, keys):
@@ -112,9 +116,9 @@ def making_increments(node):
 
 
 @contextlib.contextmanager
-def running(keys):
+def running(keys, network=None):
     prepare(keys)
-    cluster = Cluster(options.binary, options.keep / str(keys), options.memory_mib)
+    cluster = Cluster(options.binary, options.keep / str(keys), options.memory_mib, network=network)
     try:
         cluster.start()
         wait_for("the Merkle trees", lambda: None not in cluster.digests(), 3 * HOUR)
@@ -124,31 +128,9 @@ def running(keys):
         cluster.save()
 
 
-@contextlib.contextmanager
-def sampled(measure, period):
-    """The results of `measure`, every `period` seconds."""
-    samples, ended = [], threading.Event()
-
-    def sample():
-        while not ended.wait(period):
-            samples.append(measure())
-
-    with ThreadPoolExecutor() as pool:
-        sampler = pool.submit(sample)
-        try:
-            yield samples
-        finally:
-            ended.set()
-        sampler.result()
-
-
 def memory_samples(cluster):
     """The anonymous MiB of each of the first three nodes, every second."""
     return sampled(lambda: [node.usage()["anonymous MiB"] for node in cluster.nodes[:3]], 1)
-
-
-def report(title, figures):
-    print(f"{title}: " + "; ".join(f"{name} {value:.2f}" for name, value in figures.items()), flush=True)
 
 
 def stolen_seconds():
@@ -237,6 +219,63 @@ def backups():
                     with_increments = measure_steady(cluster, keys)
                 report("the increments' own cost", increment_costs(cluster, backup_dir, samples))
             report("with / without increments", ratios(with_increments, measure_steady(cluster, keys)))
+
+
+def lag_through_faults(primary, follower):
+    def kill():
+        primary.nodes[0].stop(is_killed=True)
+        time.sleep(30)
+        primary.nodes[0].start()
+        time.sleep(60)
+
+    def update():
+        pair.update(primary, options.test_binary)
+        pair.roll_back(primary)
+
+    def join():
+        primary.nodes.append(newcomer := Node(primary, "n4"))
+        primary.join(newcomer)
+        end = time.monotonic() + options.join_seconds
+        wait_for("the layout", lambda: newcomer.get("/v1/ring")["at_rest"] is False)
+        wait_for("the data", lambda: newcomer.get("/v1/ring")["at_rest"] or time.monotonic() > end, 4 * HOUR)
+        report("the new node", {"million keys": newcomer.metric("stored_keys") / 1e6})
+
+    with Load(primary, put_reading, RATE), Load(primary, run_job, JOBS_RATE):
+        for fault in (kill, update, join):
+            began = time.monotonic()
+            with pair.lag_samples(follower) as lags:
+                fault()
+                pair.wait_until_followed(follower, HOUR)
+            report(fault.__name__, {"seconds": time.monotonic() - began} | pair.lag_figures(lags))
+
+
+def standby():
+    keys = options.keys[-1]
+    prepare(keys)
+    line = pair.prepare_line(options.keep)
+    with running(keys, line.ends[0]) as primary, contextlib.ExitStack() as cleanups:
+        follower = Cluster(options.binary, options.keep / "standby", 4096, nodes=1, network=line.ends[1])
+        follower.ahead = primary.ahead
+        cleanups.callback(follower.stop)
+        follower.start()
+        accounts.deploy(primary)
+        devices = accounts.Devices([primary])
+
+        with devices.running():
+            without = measure_steady(primary, keys)
+
+        line.connect(options.copy_round_trip_ms / 1000)
+        began = time.monotonic()
+        pair.link(primary, follower, 6 * HOUR)
+        report("the first copy", {"seconds": time.monotonic() - began, "MB": line.sent_bytes() / 1e6})
+        line.connect()
+
+        with devices.running():
+            with pair.lag_samples(follower) as lags:
+                with_standby = measure_steady(primary, keys)
+            report("with / without a standby", ratios(with_standby, without))
+            report("the standby", pair.lag_figures(lags))
+            lag_through_faults(primary, follower)
 
 
 def saturated():
@@ -329,8 +368,9 @@ def resize():
     shutil.rmtree(cluster.dir)
 
 
-PARTS = {part.__name__: part for part in (steady, backups, saturated, outage, quiet, resize)}
-for part in (large.history, large.uploads, large.restore, seaweed.s3, increments.increments, takeovers.takeovers):
+PARTS = {part.__name__: part for part in (steady, backups, standby, saturated, outage, quiet, resize)}
+OTHER_PARTS = large.history, large.uploads, large.restore, seaweed.s3, increments.increments
+for part in (*OTHER_PARTS, takeovers.takeovers, takeovers.cut):
     PARTS[part.__name__] = lambda part=part: part(options)
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -339,6 +379,7 @@ parser.add_argument("part", nargs="?", default="steady", choices=[*PARTS, "fill"
 parser.add_argument(
     "--old", type=Path, help="the binary of release 0.5.0; it creates the clusters, so both can run on them"
 )
+parser.add_argument("--test-binary", type=Path, help="a build for tests, to which `standby` and `takeovers` update")
 parser.add_argument("--keys", type=int, nargs="+", default=[3_000_000, 30_000_000])
 parser.add_argument("--resize-keys", type=int, default=10_000_000)
 parser.add_argument("--restore-keys", type=int, default=10_000_000)
@@ -348,8 +389,10 @@ parser.add_argument("--files-mb", type=int, default=1000)
 parser.add_argument("--memory-mib", type=int, default=1024, help="the cap of each node, with its page cache")
 parser.add_argument("--warm-up", type=int, default=600, help="seconds")
 parser.add_argument("--seconds", type=int, default=600)
+parser.add_argument("--join-seconds", type=int, default=3 * HOUR, help="how long `standby` watches a join")
+parser.add_argument("--copy-round-trip-ms", type=int, default=100, help="of the line, during a standby's first copy")
 parser.add_argument("--saturated-seconds", type=int, default=180)
-parser.add_argument("--outage-seconds", type=int, default=HOUR, help="of S3, and the idle time")
+parser.add_argument("--outage-seconds", type=int, default=HOUR, help="of S3 or the line, and the idle time")
 parser.add_argument("--keep", type=Path, help="keep the data here for later runs; `fill` only creates it")
 options = parser.parse_args()
 

@@ -1,5 +1,6 @@
 """A cluster whose data outlasts a run, with a memory cap for each node and a clock that can skip ahead."""
 
+import contextlib
 import http.client
 import json
 import os
@@ -33,12 +34,16 @@ def free_port():
 
 class Client:
     def __init__(self, node):
+        self.cluster = node.cluster
         self.connection = http.client.HTTPConnection("127.0.0.1", node.port, timeout=120)
         self.headers = {"Authorization": f"Bearer {node.cluster.state['token']}", "Content-Type": "application/json"}
 
     def send(self, method, path, body=None, headers=None):
         """The body of a successful response, or else None."""
         try:
+            if not self.connection.sock:
+                with self.cluster.in_network():
+                    self.connection.connect()
             self.connection.request(method, path, body, self.headers | (headers or {}))
             response = self.connection.getresponse()
             self.last = response.read()
@@ -82,8 +87,14 @@ class Node:
         command += ["--listen", f"http://127.0.0.1:{self.port}", "--peer-listen", f"127.0.0.1:{self.peer_port}"]
         environment = os.environ | {"RINGFORT_BACKUP_DIR": self.backup_dir}
         environment["RINGFORT_TEST_CUT_FILE"] = str(self.cluster.dir / "drill")
-        with open(self.cluster.dir / f"{self.name}.log", "a") as log:
+        if self.cluster.network:
+            command += ["--listen", self.site_url()]
+        with open(self.cluster.dir / f"{self.name}.log", "a") as log, self.cluster.in_network():
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
+
+    def site_url(self):
+        """Where the other site reaches this node."""
+        return f"https://{self.cluster.network.address}:{7480 + int(self.name[1:])}"
 
     def stop(self, is_killed=False):
         if self.process:
@@ -152,13 +163,16 @@ class Node:
 class Cluster:
     """Its clock stands still while it is stopped, so a later run finds the same rate of expiry."""
 
-    def __init__(self, binary, directory, memory_mib, nodes=3):
-        self.binary, self.dir, self.memory_mib = binary, directory, memory_mib
+    def __init__(self, binary, directory, memory_mib, nodes=3, network=None):
+        self.binary, self.dir, self.memory_mib, self.network = binary, directory, memory_mib, network
         self.saved = directory / "state.json"
         self.is_new = not self.saved.exists()
         self.state = {"ports": {}, "token": "", "round": 0} if self.is_new else json.loads(self.saved.read_text())
         self.ahead = 0 if self.is_new else int(self.state["stopped"] - time.time())
         self.nodes = [Node(self, f"n{number}") for number in range(1, nodes + 1)]
+
+    def in_network(self):
+        return self.network.entered() if self.network else contextlib.nullcontext()
 
     def start(self):
         self.dir.mkdir(parents=True, exist_ok=not self.is_new)

@@ -15,6 +15,13 @@ RATE = 111
 JOBS_RATE = 5
 
 
+def create_buckets(cluster):
+    client = Client(cluster.nodes[0])
+    client.retry("PUT", "/v1/buckets/readings", '{"kind":"lww","ttl":"90d"}')
+    for name, kind in (("jobs", "queue"), ("firmware", "file"), ("settings", "lww")):
+        client.retry("PUT", f"/v1/buckets/{name}", f'{{"kind":"{kind}"}}')
+
+
 def readings(cluster):
     """Keys that the cluster does not have yet, with values. Devices report in no particular order."""
     while True:

@@ -1,195 +1,29 @@
-"""Switches and losses of the primary under paying accounts, between two clusters that are 100 ms apart."""
+"""Takeovers and outages under the paying accounts, between two clusters that are 100 ms apart."""
 
-import asyncio
-import collections
 import contextlib
-import datetime
-import http.server
 import itertools
 import json
-import os
 import random
 import subprocess
-import threading
 import time
-import uuid
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-from cluster import Client, Cluster, free_port, wait_for
+from accounts import ACCOUNTS, TIMEOUT_S, Devices, job_ids
+from load import JOBS_RATE, RATE, Load, create_buckets, fill, put_reading, run_job
+from pair import (
+    lag_figures,
+    lag_samples,
+    paired,
+    seconds_of,
+    update,
+    view,
+    wait_until_followed,
+)
+from samples import report
 
-APP = Path(__file__).parents[2] / "it/random/overlap/app.js"
-MANIFEST = """name = "bank"
-version = "1"
-objects.Account.bucket = "accounts"
-objects.Meter.bucket = "meters"
-objects.Till.bucket = "tills"
-objects.Door.bucket = "doors"
-queues.credits.to = "app:credit"
-queues.ticks.to = "app:book"
-buckets.probes = {}
-servers.office.about = "Books ticks"
-"""
-ACCOUNTS = [f"account{number}" for number in range(12)]
-METERS = [f"meter{number}" for number in range(4)]
-OPENING_BALANCE = 1000  # as in app.js
-ONE_WAY_S = 0.05
-TIMEOUT_S = 300
+from cluster import Client, wait_for
 
-# The ids of the jobs that have reported each tick. A timer that fires twice creates two jobs.
-job_ids = collections.defaultdict(set)
-
-
-class Line:
-    """Forwards a port for each node, with a delay."""
-
-    def __init__(self):
-        self.loop = asyncio.new_event_loop()
-        threading.Thread(target=self.loop.run_forever, daemon=True).start()
-
-    def addresses(self, cluster):
-        words = []
-        for node in cluster.nodes:
-            port = free_port()
-            server = asyncio.start_server(lambda *ends, node=node: self.relay(node, *ends), "127.0.0.1", port)
-            asyncio.run_coroutine_threadsafe(server, self.loop).result()
-            words += ["--address", f"http://127.0.0.1:{port}"]
-        return words
-
-    async def relay(self, node, reader, writer):
-        with contextlib.suppress(OSError), contextlib.closing(writer):
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", node.port)
-            await asyncio.gather(self.carry(reader, far_writer), self.carry(far_reader, writer))
-
-    async def carry(self, reader, writer):
-        with contextlib.suppress(OSError):
-            while data := await reader.read(1 << 20):
-                self.loop.call_later(ONE_WAY_S, writer.write, data)
-        await asyncio.sleep(2 * ONE_WAY_S)
-        writer.close()
-
-
-class Office(http.server.BaseHTTPRequestHandler):
-    def do_POST(self):
-        with contextlib.suppress(OSError, ValueError):
-            tick = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            job_ids[tick["id"], tick["number"]].add(tick["job"])
-            self.send_response_only(204)
-            self.end_headers()
-
-    def log_message(self, *_):
-        pass
-
-
-class Devices:
-    """Sends each request to the nodes of both sites in turn, until one accepts it."""
-
-    def __init__(self, sites):
-        self.nodes = [node for site in sites for node in site.nodes]
-        self.payment_count, self.lock = 0, threading.Lock()
-        self.probes = []  # the number of each probe, and when it was acknowledged
-
-    def send(self, method, path, body=None):
-        deadline = time.monotonic() + TIMEOUT_S
-        for node in itertools.cycle(random.sample(self.nodes, len(self.nodes))):
-            client = Client(node)
-            with contextlib.closing(client.connection):
-                if client.send(method, path, body) is not None:
-                    return client.last
-            assert time.monotonic() < deadline, f"{method} {path}: {client.last}"
-            time.sleep(0.02)
-
-    def call(self, kind, name, method, argument=None):
-        call = {"kind": kind, "id": name, "method": method, "argument": argument, "once": str(uuid.uuid4())}
-        self.send("POST", "/app/", json.dumps(call))
-
-    def states(self, bucket, names):
-        return [json.loads(self.send("GET", f"/v1/kv/{bucket}/{name}"))["state"] for name in names]
-
-    def pay(self):
-        payment = {"to": random.choice(ACCOUNTS), "amount": random.randint(1, 99)}
-        self.call("Account", random.choice(ACCOUNTS), "issue", [payment])
-        with self.lock:
-            self.payment_count += 1
-
-    def probe(self):
-        """Writes two keys, and deletes one of them."""
-        number = len(self.probes)
-        self.send("PUT", f"/v1/kv/probes/kept{number}", "1")
-        self.send("PUT", f"/v1/kv/probes/gone{number}", "1")
-        self.send("DELETE", f"/v1/kv/probes/gone{number}")
-        self.probes.append((number, time.time()))
-
-    def check_probes(self, since, until):
-        for number in [number for number, at in self.probes if since < at < until]:
-            listed = [self.send("GET", f"/v1/kv/probes?prefix={kind}{number}&limit=1") for kind in ("kept", "gone")]
-            kept, gone = ([key["key"] for key in json.loads(page)["keys"]] for page in listed)
-            assert kept == [f"kept{number}"] and gone != [f"gone{number}"], f"probe {number}: {kept}, {gone}"
-
-    @contextlib.contextmanager
-    def running(self):
-        ended = threading.Event()
-
-        def repeat(request):
-            while not ended.wait(0.2):
-                request()
-
-        for name in METERS:
-            self.call("Meter", name, "start")
-        with ThreadPoolExecutor() as pool:
-            results = pool.map(repeat, [self.pay, self.pay, self.probe])
-            try:
-                yield
-            finally:
-                ended.set()
-            list(results)
-
-        ticks = [state["issued"] for state in self.states("meters", METERS)]
-        wait_for("each timer", lambda: all(self.has_ticked(ticks)), TIMEOUT_S)
-        for name in METERS:
-            self.call("Meter", name, "stop")
-        wait_for("exact sums", self.is_settled, TIMEOUT_S)
-
-    def has_ticked(self, ticks):
-        return [state["issued"] > before for state, before in zip(self.states("meters", METERS), ticks, strict=True)]
-
-    def is_settled(self):
-        accounts, meters = self.states("accounts", ACCOUNTS), self.states("meters", METERS)
-        balance, issued, done = (sum(state[field] for state in accounts) for field in ("balance1", "issued", "done"))
-        are_ticks_booked = all(state["done"] == state["issued"] for state in meters)
-        return balance == OPENING_BALANCE * len(ACCOUNTS) and issued == done and are_ticks_booked
-
-
-def view(site):
-    client = Client(site.nodes[0])
-    return json.loads(client.send("GET", "/v1/standby") or "{}")
-
-
-def seconds_of(timestamp):
-    return datetime.datetime.fromisoformat(timestamp).timestamp()
-
-
-def wait_until_followed(standby):
-    began = time.time()
-
-    def has_followed():
-        pair = view(standby)
-        return pair.get("role") == "standby" and pair["followed_until"] and seconds_of(pair["followed_until"]) > began
-
-    wait_for("the standby", has_followed, TIMEOUT_S)
-    standby.wait_for_layout(len(standby.nodes))
-
-
-def deploy(primary, office_url):
-    source = primary.dir / "app"
-    source.mkdir()
-    (source / "app.toml").write_text(MANIFEST)
-    (source / "app.js").write_text(APP.read_text())
-
-    node = primary.nodes[0]
-    node.command("app", "pack", source, "--unsigned", "--output", f"{source}.tar.gz")
-    node.command("app", "apply", f"{source}.tar.gz")
-    Client(node).retry("PUT", "/v1/app/servers/office", json.dumps({"url": office_url}))
+UNSENT_KEYS, NEW_KEYS, SENT_KEYS = 1000, 100_000, 100_000
 
 
 def switch_often(sites, devices, count):
@@ -218,9 +52,8 @@ def lose_often(sites, devices, count):
             began = time.time()
             time.sleep(random.uniform(5, 15))
             lost, standby = sites
-            with ThreadPoolExecutor() as pool:
-                killed = time.time()
-                list(pool.map(lambda node: node.stop(is_killed=True), lost.nodes))
+            killed = time.time()
+            kill(lost)
 
             promoted = time.time()
             moment = seconds_of(json.loads(standby.nodes[0].command("standby", "promote", "--json"))["taken_over_at"])
@@ -231,9 +64,15 @@ def lose_often(sites, devices, count):
 
             sites.reverse()
             rejoin(lost)
+            lost.nodes[0].command("standby", "unsent", "--drop")
 
     print(f"{count} losses: exact sums; lost at most {max(lags):.1f} s;", end=" ")
     print(f"the app served at most {max(delays):.1f} s after `promote`", flush=True)
+
+
+def kill(site):
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda node: node.stop(is_killed=True), site.nodes))
 
 
 def rejoin(site):
@@ -245,30 +84,96 @@ def rejoin(site):
         node.start()
     wait_for("the rejoin", is_accepted, TIMEOUT_S)
     wait_until_followed(site)
-    site.nodes[0].command("standby", "unsent", "--drop")
+
+
+def exported_readings(site):
+    return Client(site.nodes[0]).retry("GET", "/v1/buckets/readings/export").splitlines()
+
+
+def values_of(lines):
+    return {row["key"]: row["value"] for row in map(json.loads, lines)}
+
+
+def rejoin_with_unsent_keys(sites, line):
+    """The former primary is killed, so it cannot tell its last sent writes from the unsent ones by itself."""
+    former, primary = sites
+    create_buckets(former)
+    fill(former, SENT_KEYS)
+    wait_until_followed(primary)
+
+    line.cut()
+    fill(former, UNSENT_KEYS)
+    written = values_of(exported_readings(former))
+    kill(former)
+    primary.nodes[0].command("standby", "promote")
+    unsent = written.keys() - values_of(exported_readings(primary)).keys()
+    primary.state["round"] = former.state["round"]
+    fill(primary, NEW_KEYS)
+    expected = values_of(exported_readings(primary))
+
+    line.connect()
+    began, bytes_before = time.monotonic(), line.sent_bytes()
+    rejoin(former)
+    figures = {"seconds": time.monotonic() - began, "MB on the line": (line.sent_bytes() - bytes_before) / 1e6}
+
+    lines = former.nodes[0].command("standby", "unsent").splitlines()
+    exported = values_of(it for it in lines if json.loads(it)["in"] == "readings")
+    assert len(unsent) == UNSENT_KEYS and exported == {key: written[key] for key in unsent}
+    former.nodes[0].command("standby", "unsent", "--drop")
+
+    former.nodes[0].command("standby", "switch")
+    assert values_of(exported_readings(former)) == expected
+    wait_until_followed(primary)
+    report(f"a rejoin with {len(exported)} unsent keys and {NEW_KEYS} new ones; equal values", figures)
+
+
+def update_both(sites, devices, test_binary):
+    primary, standby = sites
+    with devices.running(), lag_samples(standby) as lags:
+        for site in standby, primary:
+            update(site, test_binary)
+            site.nodes[0].command("update", "finish")
+    report("a rolling update of both sites", lag_figures(lags))
+    assert max(lags) < TIMEOUT_S, "the standby could not take over"
+
+    standby.nodes[0].command("standby", "switch")
+    sites.reverse()
+    assert devices.is_settled()
 
 
 def takeovers(options):
-    os.environ["RINGFORT_APP_UNSIGNED"] = "true"
-    office = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Office)
-    threading.Thread(target=office.serve_forever, daemon=True).start()
-
-    sites = [Cluster(options.binary, options.keep / name, options.memory_mib) for name in ("north", "south")]
-    with contextlib.ExitStack() as cleanups:
-        for site in sites:
-            cleanups.callback(site.stop)
-            site.start()
-        north, south = sites
-        deploy(north, f"http://127.0.0.1:{office.server_port}")
-
-        line = Line()
-        invite = north.nodes[0].command("standby", "invite", *line.addresses(north))
-        south.nodes[0].command(*invite.split()[1:], *line.addresses(south))
-        south.state["token"] = north.state["token"]
-        wait_until_followed(south)
-
+    with paired(options) as (sites, line):
         devices = Devices(sites)
-        for name in ACCOUNTS:
-            devices.call("Account", name, "touch")
         switch_often(sites, devices, options.takeovers)
         lose_often(sites, devices, options.takeovers)
+        rejoin_with_unsent_keys(sites, line)
+        update_both(sites, devices, options.test_binary)
+
+
+def alarms_of(site):
+    return [alarm["code"] for alarm in site.nodes[0].get("/v1/status")["alarms"]]
+
+
+def cut(options):
+    with paired(options) as ((primary, standby), line):
+        create_buckets(primary)
+        devices = Devices([primary, standby])
+        with devices.running():
+            with Load(primary, put_reading, RATE) as puts, Load(primary, run_job, JOBS_RATE) as jobs:
+                line.cut()
+                time.sleep(options.outage_seconds)
+                wait_for("the alarm", lambda: "standby_behind" in alarms_of(primary), TIMEOUT_S)
+
+                line.connect()
+                began, bytes_before = time.monotonic(), line.sent_bytes()
+                with lag_samples(standby) as lags:
+                    wait_for("the standby", lambda: lags and lags[-1] < 15)
+            figures = {"caught up after s": time.monotonic() - began, "MB": (line.sent_bytes() - bytes_before) / 1e6}
+            figures |= {"writes": len(puts.latencies), "refused": len(puts.failures + jobs.failures)}
+            report(f"the line is cut for {options.outage_seconds} s", figures | {"most lag s": max(lags)})
+            assert not puts.failures + jobs.failures, (puts.failures + jobs.failures)[:5]
+
+            expected = values_of(exported_readings(primary))
+            standby.nodes[0].command("standby", "switch")
+        assert values_of(exported_readings(standby)) == expected
+        devices.check_probes(0, time.time())
